@@ -4,6 +4,7 @@ use serde_json::{Map, Value};
 use zeroize::Zeroizing;
 
 use super::ui::Ui;
+use crate::logical::json;
 
 /// Parses the `key=value` arguments of a command into one JSON object.
 ///
@@ -68,9 +69,20 @@ fn insert(data: &mut Map<String, Value>, key: &str, new: Value) {
     }
 }
 
+/// Parses a JSON object. It may be nested as deeply as the server permits, unlike in `serde_json`.
+///
+/// # Errors
+/// The reason, which does not quote the text.
+pub fn parse_object(text: &[u8]) -> Result<Map<String, Value>, String> {
+    match json::parse_trusted(text) {
+        Ok(Value::Object(fields)) => Ok(fields),
+        Ok(_) => Err("expected a JSON object".to_owned()),
+        Err(error) => Err(error.to_string()),
+    }
+}
+
 fn merge(data: &mut Map<String, Value>, json: &[u8]) -> Result<(), String> {
-    let fields: Map<String, Value> = serde_json::from_slice(json).map_err(|error| error.to_string())?;
-    for (key, value) in fields {
+    for (key, value) in parse_object(json)? {
         insert(data, &key, value);
     }
     Ok(())

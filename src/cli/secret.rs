@@ -2,6 +2,7 @@
 
 use serde_json::{Map, Value};
 
+use super::data::parse_object;
 use super::output::{self, Document, Format};
 use super::time::Timestamp;
 use super::ui::Ui;
@@ -31,8 +32,8 @@ impl Secret {
     ///
     /// # Errors
     /// If the body is not a JSON object.
-    pub fn parse(body: &[u8]) -> Result<Secret, serde_json::Error> {
-        let mut fields: Map<String, Value> = serde_json::from_slice(body)?;
+    pub fn parse(body: &[u8]) -> Result<Secret, String> {
+        let mut fields = parse_object(body)?;
         let is_envelope = ["request_id", "data", "auth", "wrap_info", "warnings", "errors"];
         if !is_envelope.into_iter().any(|name| fields.contains_key(name)) {
             return Ok(Secret { data: Some(fields), ..Secret::default() });

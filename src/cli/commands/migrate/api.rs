@@ -47,7 +47,7 @@ impl Api {
     }
 
     /// Sends a request and returns the field `data` of the response.
-    /// `None` for status 404 and for a response without data.
+    /// `None` for a read with status 404, and for a response without data.
     async fn send(
         &self,
         method: &str,
@@ -57,7 +57,7 @@ impl Api {
         let body = body.map(|body| wiped_body(Zeroizing::new(body.to_string())));
         let response = self.0.request(method, &format!("/v1/{target}"), body, &[]).await;
         let response = response.map_err(RequestError::Client)?;
-        if response.status == 404 {
+        if response.status == 404 && method == "GET" {
             return Ok(None);
         }
         if !response.status.is_success() {
@@ -69,7 +69,7 @@ impl Api {
         let secret = Secret::parse(&response.body);
         secret
             .map(|secret| secret.data)
-            .map_err(|_| RequestError::Unreadable("the response is not JSON".to_owned()))
+            .map_err(|error| RequestError::Unreadable(format!("error parsing the response: {error}")))
     }
 
     async fn with_retries(
