@@ -191,8 +191,9 @@ impl Policy {
 #[error("failed to parse policy: {0}")]
 pub struct PolicyError(String);
 
-const KEYS: [&str; 9] = [
+const KEYS: [&str; 10] = [
     "capabilities",
+    "subscribe_event_types",
     "policy",
     "allowed_parameters",
     "denied_parameters",
@@ -272,6 +273,10 @@ fn parse_rule(path: &str, line: u32, body: Vec<Item>) -> Result<Rule, PolicyErro
                 for name in
                     texts(value).ok_or_else(|| wrong("capabilities must be a list of names".to_owned()))?
                 {
+                    // Vault's capabilities for events and snapshots. They grant nothing here.
+                    if matches!(name.as_str(), "subscribe" | "recover") {
+                        continue;
+                    }
                     let capability = Capability::parse(&name)
                         .ok_or_else(|| wrong(format!("invalid capability \"{name}\"")))?;
                     rule.capabilities.insert(capability);
@@ -300,6 +305,8 @@ fn parse_rule(path: &str, line: u32, body: Vec<Item>) -> Result<Rule, PolicyErro
                 rule.max_wrapping_ttl_s =
                     seconds(value).ok_or_else(|| wrong(format!("error parsing {key}")))?;
             }
+            // It limits only the capability `subscribe`.
+            "subscribe_event_types" => {}
             // Ignoring the rule would suggest a protection that does not exist.
             _ => return Err(wrong(format!("{key} is not supported"))),
         }
