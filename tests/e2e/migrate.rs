@@ -29,6 +29,11 @@ struct Vault {
 impl Vault {
     /// Starts a server, if the program is installed.
     async fn start() -> Option<Vault> {
+        Vault::with_config("").await
+    }
+
+    /// Starts a server with a configuration file, if the program is installed.
+    async fn with_config(config: &str) -> Option<Vault> {
         let Some(program) = vault_program() else {
             skip("HashiCorp's vault is not installed (KEYSTEAD_TESTS_VAULT names it)");
             return None;
@@ -36,6 +41,8 @@ impl Vault {
         let (home, address) = (tempfile::tempdir().unwrap(), ports::free().unwrap());
         let mut command = Command::new(program);
         command.args(["server", "-dev", "-dev-no-store-token", "-dev-root-token-id=root"]);
+        std::fs::write(home.path().join("config.hcl"), config).unwrap();
+        command.arg("-config").arg(home.path().join("config.hcl"));
         command.arg(format!("-dev-listen-address={address}")).env_clear().env("HOME", home.path());
         let process = Process::start("vault server -dev", command, &home.path().join("log")).unwrap();
         let client = Client::new(address, None).with_token("root");
@@ -58,6 +65,20 @@ async fn write(client: &Client, path: &str, body: Value) -> Value {
 
 async fn read(client: &Client, path: &str) -> Value {
     client.call("GET", path, None).await.unwrap().data()
+}
+
+async fn delete(client: &Client, path: &str) {
+    client.call("DELETE", path, None).await.unwrap().ok().unwrap();
+}
+
+/// Writes a version of a secret at `secret/`.
+async fn put(client: &Client, key: &str, value: &str) {
+    write(client, &format!("secret/data/{key}"), json!({ "data": { "value": value } })).await;
+}
+
+/// The value that [`put`] has written, or null.
+async fn get(client: &Client, key: &str, version: u64) -> Value {
+    read(client, &format!("secret/data/{key}?version={version}")).await["data"]["value"].take()
 }
 
 /// The names at a path, or nothing.
@@ -123,6 +144,21 @@ fn reason<'a>(report: &'a Value, path: &str) -> &'a str {
     issues.iter().find(|issue| issue["path"] == path).map_or("", |issue| issue["reason"].as_str().unwrap())
 }
 
+/// Checks that the items to do are exactly these paths, each with a text in its reason.
+#[track_caller]
+fn assert_to_do((code, report): &(i32, Value), expected: &[(&str, &str)]) {
+    let issues = report["not_copied"].as_array().unwrap();
+    let to_do: Vec<_> = issues.iter().filter(|issue| issue["needs_operator"] == true).collect();
+    for (path, text) in expected {
+        let has_text =
+            |issue: &&Value| issue["path"] == *path && issue["reason"].as_str().unwrap().contains(text);
+        assert!(to_do.iter().any(has_text), "{path}: {text}: {report:#}");
+    }
+    assert_eq!(to_do.len(), expected.len(), "{report:#}");
+    assert_eq!(*code, if expected.is_empty() { 0 } else { 2 }, "{report:#}");
+    assert_eq!(report["complete"], expected.is_empty());
+}
+
 /// The sum of a column of the report.
 fn total(report: &Value, column: &str) -> u64 {
     report["copied"].as_array().unwrap().iter().map(|row| row[column].as_u64().unwrap()).sum()
@@ -180,7 +216,7 @@ async fn fill_others(vault: &Vault) {
     let certificate = params.self_signed(&rcgen::KeyPair::generate().unwrap()).unwrap().pem();
     let role = json!({ "certificate": certificate, "token_policies": "app" });
     vault.write("auth/cert/certs/web", role).await;
-    let role = json!({ "certificate": certificate, "allowed_organizations": "Example" });
+    let role = json!({ "certificate": certificate, "ocsp_enabled": true });
     vault.write("auth/cert/certs/restricted", role).await;
 }
 
@@ -205,7 +241,7 @@ async fn everything_that_the_api_shows_is_copied() {
     let (code, report) = migrate(&vault, &cluster, &token, &[]).await;
     assert_eq!(
         (code, &report["complete"], total(&report, "not_copied")),
-        (2, &json!(false), 1),
+        (2, &json!(false), 2),
         "{report:#}"
     );
     assert_same_secrets(&vault, &cluster).await;
@@ -226,13 +262,13 @@ async fn everything_that_the_api_shows_is_copied() {
     assert!(read(&target, "auth/cert/certs/restricted").await.is_null(), "a role without its restriction");
     for (path, text) in [
         ("transit/", "secrets engines of type transit are not copied"),
-        ("auth/cert/certs/restricted", "does not support allowed_organizations"),
+        ("auth/cert/certs/restricted", "OCSP is not supported"),
         ("auth/userpass/users/ann", "passwords cannot be read"),
         ("auth/approle/role/web/secret-id", "secret IDs cannot be read"),
         ("auth/token/", "tokens and leases are not copied"),
         ("sys/policies/acl/own", "rules with {{...}} grant nothing"),
         ("identity/entity/name/ann", "identities are not copied"),
-        ("kv", "deleted versions have no data"),
+        ("secret/a", "the data of the deleted version 3 cannot be read"),
     ] {
         assert!(reason(&report, path).contains(text), "{path}: {report:#}");
     }
@@ -246,7 +282,7 @@ async fn everything_that_the_api_shows_is_copied() {
     write(&target, "secret/data/100%/%2F/50%25", newer.clone()).await;
     write(&target, "old/a b/%41", json!({ "value": "newer" })).await;
     let (_, report) = migrate(&vault, &cluster, &token, &[]).await;
-    assert_eq!((total(&report, "copied"), total(&report, "not_copied")), (3, 2), "{report:#}");
+    assert_eq!((total(&report, "copied"), total(&report, "not_copied")), (3, 4), "{report:#}");
     assert!(reason(&report, "old/a b/%41").contains("-force"), "{report:#}");
     assert_eq!(read(&target, "secret/data/100%25/%252F/50%2525").await["data"]["value"], "newer");
     write(&target, "secret/data/new", newer).await;
@@ -255,9 +291,258 @@ async fn everything_that_the_api_shows_is_copied() {
     let (_, report) = migrate(&vault, &cluster, &token, &[]).await;
     assert!(reason(&report, "secret/100%/%2F/50%25").contains("-force"), "{report:#}");
     assert_eq!(total(&report, "copied"), 0, "{report:#}");
-    migrate(&vault, &cluster, &token, &["-force"]).await;
+    let flags = ["-force", "-path=old/", "-path=secret/new", "-path=secret/100%/%2F/50%25"];
+    assert_to_do(&migrate(&vault, &cluster, &token, &flags).await, &[]);
     assert_same_secrets(&vault, &cluster).await;
     assert_eq!(read(&target, "old/a%20b/%2541").await["password"], "hunter2");
+}
+
+#[tokio::test]
+async fn later_changes_of_the_source_are_copied_or_listed() {
+    let Some(vault) = Vault::start().await else { return };
+    let cluster = Box::pin(one_node().ready()).await.unwrap();
+    let (source, target) = (&vault.client, &cluster.at(0).client());
+    let run = async |flags: &[&str]| Box::pin(migrate(&vault, &cluster, "root", flags)).await;
+    let first = json!({ "versions": [1] });
+    for key in ["undeleted", "gone/a", "destroyed", "rotated", "rotated", "again", "again"] {
+        put(source, key, "1").await;
+    }
+    delete(source, "secret/data/undeleted").await;
+    vault.write("secret/metadata/empty", json!({ "max_versions": 0 })).await;
+    vault.write("sys/mounts/gone", json!({ "type": "kv" })).await;
+    vault.write("sys/auth/approle", json!({ "type": "approle" })).await;
+    let policy = json!({ "policy": "path \"a\" { capabilities = [\"read\"] }" });
+    let documents = [
+        ("sys/policies/acl/gone", policy),
+        ("auth/approle/role/gone", json!({ "token_ttl": "1h" })),
+        ("auth/token/roles/gone", json!({ "orphan": true })),
+        ("sys/quotas/rate-limit/gone", json!({ "rate": 5000 })),
+    ];
+    for (path, body) in &documents {
+        vault.write(path, body.clone()).await;
+    }
+    assert_to_do(&run(&[]).await, &[]);
+
+    vault.write("secret/delete/destroyed", first.clone()).await;
+    vault.write("secret/delete/rotated", first.clone()).await;
+    assert_to_do(&run(&[]).await, &[]);
+    assert_eq!(get(target, "destroyed", 1).await, Value::Null);
+
+    vault.write("secret/undelete/undeleted", first.clone()).await;
+    vault.write("secret/destroy/destroyed", first.clone()).await;
+    vault.write("secret/destroy/rotated", first.clone()).await;
+    // Only the first version of this secret changes.
+    delete(source, "secret/metadata/again").await;
+    put(source, "again", "other").await;
+    put(source, "again", "1").await;
+    for path in documents.iter().map(|(path, _)| *path).chain(["secret/metadata/gone/a", "sys/mounts/gone"]) {
+        delete(source, path).await;
+    }
+    let mut expected = vec![
+        ("secret/undeleted", "only the source can read version 1; -force"),
+        ("secret/destroyed", "only the target has the data of version 1; -force"),
+        ("secret/again", "only the target has the data of version 1; -force"),
+        ("secret/gone/a", "only the target has it"),
+        ("gone/", "only the target has it"),
+    ];
+    expected.extend(documents.iter().map(|(path, _)| (*path, "only the target has it")));
+    assert_to_do(&run(&[]).await, &expected);
+    assert_eq!(read(target, "secret/metadata/rotated").await["versions"]["1"]["destroyed"], true);
+
+    for path in documents.iter().map(|(path, _)| *path).chain(["secret/metadata/gone/a", "sys/mounts/gone"]) {
+        delete(target, path).await;
+    }
+    assert_to_do(
+        &run(&["-force", "-path=secret/", "-path=secret/destroyed", "-path=secret/again"]).await,
+        &[],
+    );
+    assert_to_do(&run(&[]).await, &[]);
+    assert_same_secrets(&vault, &cluster).await;
+}
+
+#[tokio::test]
+async fn newer_data_are_replaced_only_by_name() {
+    let Some(vault) = Vault::start().await else { return };
+    let cluster = Box::pin(one_node().ready()).await.unwrap();
+    let (source, target) = (&vault.client, &cluster.at(0).client());
+    let run = async |flags: &[&str]| Box::pin(migrate(&vault, &cluster, "root", flags)).await;
+    vault.write("sys/mounts/kv1", json!({ "type": "kv" })).await;
+    for path in ["kv1/a", "kv1/a/b"] {
+        vault.write(path, json!({ "value": "1" })).await;
+    }
+    for key in ["newer", "both", "labelled"] {
+        put(source, key, "1").await;
+    }
+    let would_copy =
+        ["sys/mounts/kv1/", "kv1/a", "kv1/a/b", "secret/newer", "secret/both", "secret/labelled"];
+    assert_to_do(&run(&["-dry-run"]).await, &would_copy.map(|path| (path, "would be copied")));
+    assert!(read(target, "sys/mounts").await["kv1/"].is_null() && get(target, "newer", 1).await.is_null());
+    assert_to_do(&run(&["-path=kv1/a"]).await, &[]);
+    assert!(read(target, "kv1/a/b").await.is_null() && get(target, "newer", 1).await.is_null());
+    assert_to_do(&run(&["-path=kv1"]).await, &[("kv1", "selects nothing")]);
+    assert_to_do(&run(&[]).await, &[]);
+
+    vault.write("kv1/a", json!({ "value": "2" })).await;
+    write(target, "kv1/a/b", json!({ "value": "new" })).await;
+    put(target, "newer", "new").await;
+    // The destroyed version of the source is not that of the target.
+    put(target, "both", "new").await;
+    put(source, "both", "2").await;
+    vault.write("secret/destroy/both", json!({ "versions": [2] })).await;
+    write(target, "secret/metadata/labelled", json!({ "custom_metadata": { "owner": "new" } })).await;
+    put(source, "labelled", "2").await;
+    let discarded =
+        ["secret/newer", "secret/both"].map(|path| (path, "the data of version 2; -force discards"));
+    let all = |text| {
+        [["kv1/a", "kv1/a/b", "secret/labelled"].map(|path| (path, text)).as_slice(), &discarded].concat()
+    };
+    assert_to_do(&run(&[]).await, &all("-force with -path replaces it"));
+    assert_to_do(&run(&["-force", "-dry-run"]).await, &all("would be replaced"));
+    assert_eq!(read(target, "kv1/a").await["value"], "1");
+
+    let outcome = run(&["-force", "-path=kv1/a", "-path=secret/"]).await;
+    assert_to_do(&outcome, &discarded);
+    assert_eq!(outcome.1["replaced"], json!(["kv1/a", "secret/labelled"]));
+    assert_eq!(read(target, "kv1/a").await["value"], "2");
+    assert_eq!(read(target, "kv1/a/b").await["value"], "new");
+    assert_eq!([get(target, "newer", 2).await, get(target, "both", 2).await], ["new", "new"]);
+
+    assert_to_do(&run(&["-force", "-path=secret/newer"]).await, &[]);
+    assert_eq!(get(target, "newer", 2).await, Value::Null);
+}
+
+#[tokio::test]
+async fn final_comparison_finds_a_wrong_copy() {
+    let Some(vault) = Vault::start().await else { return };
+    let cluster = Box::pin(one_node().ready()).await.unwrap();
+    // With this setting of the mount, the target accepts the version and never deletes it.
+    vault.write("secret/metadata/a", json!({ "delete_version_after": "1h" })).await;
+    put(&vault.client, "a", "1").await;
+    vault.write("secret/config", json!({ "delete_version_after": "-1s" })).await;
+    let outcome = migrate(&vault, &cluster, "root", &[]).await;
+    assert_to_do(&outcome, &[("secret/a", "only one server has a deletion time for version 1")]);
+    assert_eq!(total(&outcome.1, "not_copied"), 0, "every write succeeded");
+}
+
+#[tokio::test]
+async fn deep_secrets_and_event_policies_are_copied() {
+    let Some(vault) = Vault::start().await else { return };
+    let cluster = Box::pin(one_node().ready()).await.unwrap();
+    let deep = (0..150).fold(json!("bottom"), |inner, _| json!({ "a": inner }));
+    vault.write("secret/data/deep", json!({ "data": deep })).await;
+    let rule = "capabilities = [\"read\", \"subscribe\"]\nsubscribe_event_types = [\"*\"]";
+    vault.write("sys/policies/acl/events", json!({ "policy": format!("path \"a\" {{\n{rule}\n}}") })).await;
+    assert_to_do(&migrate(&vault, &cluster, "root", &[]).await, &[]);
+    let output = cluster.cli(0).run(&["kv", "get", "-format=json", "secret/deep"]).await.unwrap();
+    assert!(output.stdout.contains("bottom"), "{output:?}");
+}
+
+/// A CRL that revokes the certificate with this serial number.
+fn crl(serial: u64) -> Value {
+    let mut params = rcgen::CertificateParams::new(vec!["ca.example".to_owned()]).unwrap();
+    params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+    let issuer = rcgen::Issuer::new(params, rcgen::KeyPair::generate().unwrap());
+    let revoked = rcgen::RevokedCertParams {
+        serial_number: serial.into(),
+        revocation_time: rcgen::date_time_ymd(2020, 1, 1),
+        reason_code: None,
+        invalidity_date: None,
+    };
+    let list = rcgen::CertificateRevocationListParams {
+        this_update: rcgen::date_time_ymd(2020, 1, 1),
+        next_update: rcgen::date_time_ymd(2100, 1, 1),
+        crl_number: 1.into(),
+        issuing_distribution_point: None,
+        revoked_certs: vec![revoked],
+        key_identifier_method: rcgen::KeyIdMethod::Sha256,
+    };
+    json!({ "crl": list.signed_by(&issuer).unwrap().pem().unwrap() })
+}
+
+#[tokio::test]
+async fn every_restriction_is_copied_or_an_item_to_do() {
+    let config = format!(
+        "max_lease_ttl = \"1000h\"\nuser_lockout \"userpass\" {{ lockout_threshold = \"2\" }}\n\
+         listener \"tcp\" {{\naddress = \"{}\"\ncluster_address = \"{}\"\ntls_disable = true\n\
+         x_forwarded_for_authorized_addrs = \"10.0.0.1\"\n}}",
+        ports::free().unwrap(),
+        ports::free().unwrap(),
+    );
+    let Some(vault) = Vault::with_config(&config).await else { return };
+    let cluster = Box::pin(one_node().ready()).await.unwrap();
+    let (source, target) = (&vault.client, &cluster.at(0).client());
+    let run = async |flags: &[&str]| Box::pin(migrate(&vault, &cluster, "root", flags)).await;
+    for method in ["approle", "userpass", "cert"] {
+        vault.write(&format!("sys/auth/{method}"), json!({ "type": method })).await;
+    }
+    let default = read(source, "sys/policies/acl/default").await["policy"].take();
+    let default =
+        format!("{}\npath \"secret/data/a\" {{ capabilities = [\"deny\"] }}", default.as_str().unwrap());
+    let role =
+        json!({ "role_id": "hunter2", "bind_secret_id": false, "secret_id_bound_cidrs": "127.0.0.0/8" });
+    for (path, body) in [
+        ("sys/auth/token/tune", json!({ "max_lease_ttl": "8h" })),
+        ("sys/mounts/secret/tune", json!({ "max_lease_ttl": "2h" })),
+        ("sys/auth/userpass/tune", json!({ "user_lockout_config": { "lockout_threshold": "3" } })),
+        ("sys/policies/acl/default", json!({ "policy": default })),
+        ("auth/userpass/users/ann", json!({ "password": "hunter2", "token_bound_cidrs": "10.0.0.0/8" })),
+        ("auth/cert/crls/ca", crl(1)),
+        ("auth/token/roles/ci", json!({ "token_num_uses": 3 })),
+        ("auth/approle/role/web", role),
+        ("auth/approle/login", json!({ "role_id": "hunter2" })),
+        ("sys/quotas/config", json!({ "rate_limit_exempt_paths": ["sys/health"] })),
+        ("sys/config/cors", json!({ "allowed_origins": "https://a.example" })),
+    ] {
+        vault.write(path, body).await;
+    }
+    let entity = format!("identity/entity/name/{}", list(source, "identity/entity/name").await[0]);
+    vault.write(&entity, json!({ "disabled": true })).await;
+    let method = vault.write("identity/mfa/method/totp", json!({ "issuer": "a" })).await;
+    let enforcement = json!({ "mfa_method_ids": [method["method_id"]], "auth_method_types": ["userpass"] });
+    vault.write("identity/mfa/login-enforcement/all", enforcement).await;
+
+    let expected = [
+        ("sys/policies/acl/default", "-force"),
+        ("auth/userpass/users/ann", "passwords cannot be read"),
+        ("auth/cert/crls/ca", "write it to the target"),
+        (
+            entity.as_str(),
+            "disabled, but identities are not copied; remove its logins from both servers (role web",
+        ),
+        ("identity/mfa/login-enforcement/all", "no MFA"),
+        ("sys/quotas/config", "rate_limit_exempt_paths"),
+        ("sys/config/cors", "allowed_origins"),
+        ("sys/config/state/sanitized", "set max_lease_ttl = \"3600000s\""),
+        ("sys/config/state/sanitized", "user_lockout"),
+        ("sys/config/state/sanitized", "x_forwarded_for_authorized_addrs"),
+    ];
+    assert_to_do(&run(&[]).await, &expected);
+    let created = target
+        .call("POST", "auth/token/create", Some(&json!({ "ttl": "700h", "policies": ["default"] })))
+        .await;
+    assert_eq!(created.unwrap().json()["auth"]["lease_duration"], 8 * 3600);
+    assert_eq!(read(target, "sys/mounts/secret/tune").await["max_lease_ttl"], 7200);
+    assert_eq!(read(target, "sys/auth/userpass/tune").await["user_lockout_threshold"], 3);
+
+    // The operator's user and CRL lack restrictions, and the source changes its settings.
+    write(target, "auth/userpass/users/ann", json!({ "password": "hunter2" })).await;
+    write(target, "auth/cert/crls/ca", crl(2)).await;
+    vault.write("sys/auth/token/tune", json!({ "max_lease_ttl": "1h" })).await;
+    vault.write("auth/token/roles/ci", json!({ "token_num_uses": 0 })).await;
+    vault.write("auth/approle/role/web", json!({ "token_ttl": "1m" })).await;
+    let paths = ["-path=auth/", "-path=sys/auth/", "-path=sys/policies/"];
+    let expected = [
+        ("auth/cert/crls/ca", "revokes other certificates"),
+        ("sys/policies/acl/default", "-force"),
+        ("auth/userpass/users/ann", "token_bound_cidrs; -force"),
+        ("sys/auth/token/", "max_lease_ttl; -force"),
+        ("auth/token/roles/ci", "token_num_uses; -force"),
+        ("auth/approle/role/web", "token_ttl; -force"),
+    ];
+    assert_to_do(&run(&paths).await, &expected);
+    write(target, "auth/cert/crls/ca", crl(1)).await;
+    assert_to_do(&run(&[&paths[..], &["-force"]].concat()).await, &[]);
+    assert_eq!(read(target, "sys/policies/acl/default").await["policy"], default);
 }
 
 #[tokio::test]
@@ -328,6 +613,7 @@ async fn wrong_servers_and_tokens_are_refused_at_once() {
         ("root", &[unused], 2, "connection refused"),
         ("", &[from], 1, "Set VAULT_FROM_TOKEN"),
         ("root", &[], 1, "Set -from"),
+        ("root", &[from, "-force"], 1, "-force needs -path"),
         ("root", &[from, "-output-policy"], 1, "does not support"),
     ] {
         let args = [&["migrate", "vault"][..], flags].concat();

@@ -1,270 +1,198 @@
-//! Copies policies, mounts and roles, and reports what the operator has to create in the target.
+//! Copies policies, roles and quotas.
 
 use serde_json::{Map, Value, json};
 
-use super::api::{self, Api};
-use super::{CopyResult, Migration};
+use super::api::Api;
+use super::{Change, CopyResult, MISSING, Migration, only_in_target};
 use crate::cli::request_error::RequestError;
+use crate::policy::{Policy, Rule};
 
-/// Mounts that every server has and that are not copied.
-const SYSTEM_MOUNTS: [&str; 4] = ["sys/", "identity/", "cubbyhole/", "agent-registry/"];
+/// Policies that a server defines itself.
+const BUILT_IN_POLICIES: [&str; 4] = ["root", "default-ceiling", "response-wrapping", "control-group"];
 
-/// Policies that every server has, with a server-specific text.
-const BUILT_IN_POLICIES: [&str; 5] =
-    ["root", "default", "default-ceiling", "response-wrapping", "control-group"];
+/// The policy that every token has. Its initial text differs between the servers.
+const DEFAULT_POLICY: &str = "sys/policies/acl/default";
 
-type Fields = Map<String, Value>;
+/// Fields of token roles and mounts that Vault shows only if they have a value.
+const OMITTED_IF_EMPTY: [&str; 7] = [
+    "token_bound_cidrs",
+    "token_num_uses",
+    "listing_visibility",
+    "audit_non_hmac_request_keys",
+    "audit_non_hmac_response_keys",
+    "passthrough_request_headers",
+    "allowed_response_headers",
+];
+
+/// The fields of a JSON object.
+pub type Fields = Map<String, Value>;
 
 impl Migration<'_, '_> {
     /// Copies ACL policies and password policies to the target.
     pub async fn copy_policies(&self) -> Result<(), RequestError> {
-        for (kind, folder) in
-            [("policies", "sys/policies/acl/"), ("password policies", "sys/policies/password/")]
-        {
-            let row = self.report.borrow_mut().add_row(kind, folder);
-            for name in self.source_names(folder).await? {
-                let path = format!("{folder}{name}");
-                if !BUILT_IN_POLICIES.contains(&name.as_str()) || name == "default" && self.force {
-                    self.count(row, &path, self.copy_document(&path)).await?;
-                } else if name == "default" {
-                    let note = "the target keeps its own text; -force replaces it";
-                    self.report.borrow_mut().add_issue(&path, note.to_owned(), false);
-                }
+        let row = self.add_row("policies", "sys/policies/acl/");
+        for path in self.selected_items("sys/policies/acl/").await? {
+            if !BUILT_IN_POLICIES.contains(&path.trim_start_matches("sys/policies/acl/")) {
+                self.count(row, &path, self.copy_policy(&path)).await?;
             }
         }
-        Ok(())
+        self.copy_folder("password policies", "sys/policies/password/").await
     }
 
-    /// Copies KV mounts with their secrets to the target, and reports the other secrets engines.
-    pub async fn copy_secrets_engines(&self) -> Result<(), RequestError> {
-        let existing = self.target.read("sys/mounts").await?.unwrap_or_default();
-        for (path, mount) in self.source.read("sys/mounts").await?.unwrap_or_default() {
-            let kind = text(&mount, "type");
-            let version = text(&mount["options"], "version");
-            if SYSTEM_MOUNTS.contains(&path.as_str()) {
-                continue;
-            }
-            if !matches!(kind, "kv" | "generic") {
-                let reason =
-                    format!("secrets engines of type {kind} are not copied; keep the old server for them");
-                self.report(&path, reason);
-            } else if self.copy_mount("sys/mounts/", &path, &mount, existing.get(&path)).await? {
-                if version == "2" {
-                    let row = self.report.borrow_mut().add_row("kv version 2", &path);
-                    self.copy_kv2(row, &path).await?;
-                } else {
-                    let row = self.report.borrow_mut().add_row("kv version 1", &path);
-                    self.copy_kv1(row, &path).await?;
-                }
-            }
-        }
-        Ok(())
+    /// Copies quotas, which can refer to mounts and roles.
+    pub async fn copy_quotas(&self) -> Result<(), RequestError> {
+        self.copy_folder("quotas", "sys/quotas/rate-limit/").await?;
+        self.copy_folder("quotas", "sys/quotas/lease-count/").await
     }
 
-    /// Copies auth methods and their roles to the target, and reports what cannot be copied.
-    pub async fn copy_auth_methods(&self) -> Result<(), RequestError> {
-        let existing = self.target.read("sys/auth").await?.unwrap_or_default();
-        for (path, method) in self.source.read("sys/auth").await?.unwrap_or_default() {
-            let (kind, full_path) = (text(&method, "type"), format!("auth/{path}"));
-            // Child namespaces have the type `ns_token`.
-            let roles = match kind {
-                "token" | "ns_token" => "roles/",
-                "approle" => "role/",
-                "cert" => "certs/",
-                "userpass" => "",
-                _ => {
-                    let remedy = "let the clients log in with AppRole, certificates or passwords";
-                    self.report(&full_path, format!("auth methods of type {kind} are not copied; {remedy}"));
-                    continue;
-                }
-            };
-            if path != "token/" && !self.copy_mount("sys/auth/", &path, &method, existing.get(&path)).await? {
-                continue;
-            }
-            if kind == "userpass" {
-                let reason = "passwords cannot be read; create the user in the target with a new one";
-                self.report_missing(&format!("{full_path}users/"), reason).await?;
-                continue;
-            }
-            let folder = format!("{full_path}{roles}");
-            let row = self.report.borrow_mut().add_row("roles", &folder);
-            for name in self.source_names(&folder).await? {
-                let role = format!("{folder}{name}");
-                self.count(row, &role, self.copy_document(&role)).await?;
-                if kind == "approle" {
+    /// Copies the roles of an auth method of the type `kind`, and reports what cannot be copied.
+    pub async fn copy_roles(&self, kind: &str, mount: &str) -> Result<(), RequestError> {
+        match kind {
+            "token" => self.copy_folder("roles", &format!("{mount}roles/")).await,
+            "approle" => {
+                let folder = format!("{mount}role/");
+                self.copy_folder("roles", &folder).await?;
+                for role in self.selected_items(&folder).await? {
                     self.report_secret_ids(&role).await?;
                 }
+                Ok(())
             }
-            if kind == "cert" {
-                let config = format!("{full_path}config");
-                self.count(row, &config, self.copy_document(&config)).await?;
-                let reason = "the text of a CRL cannot be read; write it to the target";
-                self.report_missing(&format!("{full_path}crls/"), reason).await?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Copies rate limit quotas, which can refer to mounts and roles.
-    pub async fn copy_quotas(&self) -> Result<(), RequestError> {
-        let folder = "sys/quotas/rate-limit/";
-        let row = self.report.borrow_mut().add_row("quotas", folder);
-        for name in self.source_names(folder).await? {
-            let path = format!("{folder}{name}");
-            self.count(row, &path, self.copy_document(&path)).await?;
-        }
-        Ok(())
-    }
-
-    /// Reports audit devices, identities with policies, and child namespaces.
-    pub async fn report_unsupported(&self) -> Result<(), RequestError> {
-        let existing = self.target.read("sys/audit").await?.unwrap_or_default();
-        match self.source.read("sys/audit").await {
-            Ok(devices) => {
-                for (path, device) in devices.unwrap_or_default() {
-                    if !existing.contains_key(&path) {
-                        let kind = text(&device, "type");
-                        let reason =
-                            format!("audit devices are not copied; enable one of type {kind} in the target");
-                        self.report(&format!("sys/audit/{path}"), reason);
-                    }
+            "cert" => {
+                self.copy_folder("roles", &format!("{mount}certs/")).await?;
+                let config = format!("{mount}config");
+                if self.selection.contains(&config) {
+                    let row = self.add_row("settings", &config);
+                    self.count(row, &config, self.copy_document(&config, &config)).await?;
                 }
+                self.check_folder("CRLs", &format!("{mount}crls/"), Self::compare_crl).await
             }
-            Err(error) if api::is_outage(&error) => return Err(error),
-            Err(error) => self.report("sys/audit", format!("cannot be listed: {}", error.cause())),
+            _ => self.check_folder("users", &format!("{mount}users/"), Self::copy_user).await,
         }
-        let reason = "identities are not copied; add these policies to the roles or users of the clients";
-        for name in self.source_names("identity/group/name/").await? {
-            self.report(&format!("identity/group/name/{name}"), reason);
-        }
-        for name in self.source_names("identity/entity/name/").await? {
-            // Every client that has ever logged in has an entity. Most of them have no policies.
-            let path = format!("identity/entity/name/{name}");
-            let entity = self.source.read(&path).await?.unwrap_or_default();
-            if entity.get("policies").is_some_and(|policies| !is_default(policies)) {
-                self.report(&path, reason);
-            }
-        }
-        // Only Vault Enterprise and OpenBao have namespaces. The others answer with an error.
-        for name in self.source.list("sys/namespaces").await.unwrap_or_default() {
-            self.report(&name, "a child namespace is copied by a run with -namespace");
-        }
-        Ok(())
     }
 
-    /// Enables a mount in the target, or compares its settings if the mount exists there.
-    /// Returns whether its content can be copied.
-    async fn copy_mount(
+    /// Copies the selected documents of a folder.
+    async fn copy_folder(&self, kind: &'static str, folder: &str) -> Result<(), RequestError> {
+        self.check_folder(kind, folder, async |this: &Self, path: &str| this.copy_document(path, path).await)
+            .await
+    }
+
+    /// Calls `check` for each selected item of a folder, and counts the results in a new row.
+    async fn check_folder(
         &self,
-        area: &str,
-        path: &str,
-        source: &Value,
-        existing: Option<&Value>,
-    ) -> Result<bool, RequestError> {
-        let (full_path, config) = (format!("{area}{path}"), object(&source["config"]));
-        let written = match existing {
-            None => {
-                let body = json!({
-                    "type": source["type"], "description": source["description"], "options": source["options"],
-                    "local": source["local"], "seal_wrap": source["seal_wrap"], "config": config,
-                });
-                self.target.write(full_path.trim_end_matches('/'), &body).await
-            }
-            Some(target) if kind_and_version(target) != kind_and_version(source) => {
-                self.report(&full_path, "the target has a mount of another type or version at this path");
-                return Ok(false);
-            }
-            Some(target) => {
-                let differing = differences(&config, &object(&target["config"]));
-                if !differing.is_empty() && self.force {
-                    self.target.write(&format!("{full_path}tune"), &config.into()).await
-                } else {
-                    if !differing.is_empty() {
-                        self.report(&full_path, differs_in(&differing));
-                    }
-                    Ok(())
-                }
-            }
-        };
-        match written {
-            Err(error) if api::is_outage(&error) => Err(error),
-            Err(error) => {
-                self.report(&full_path, error.cause());
-                Ok(existing.is_some())
-            }
-            Ok(()) => Ok(true),
+        kind: &'static str,
+        folder: &str,
+        check: impl AsyncFn(&Self, &str) -> Result<CopyResult, RequestError>,
+    ) -> Result<(), RequestError> {
+        let row = self.add_row(kind, folder);
+        for path in self.selected_items(folder).await? {
+            self.count(row, &path, check(self, &path)).await?;
         }
+        Ok(())
     }
 
-    /// Copies a policy, a role or a configuration to the target, and verifies the copy.
-    ///
-    /// If the target ignored a field, the copy is undone: without a restriction such as
-    /// `allowed_organizations`, a role would permit more clients than in the source.
-    pub async fn copy_document(&self, path: &str) -> Result<CopyResult, RequestError> {
-        let Some(source) = document(&self.source, path).await? else { return Ok(CopyResult::Unchanged) };
-        let existing = document(&self.target, path).await?;
-        if path.starts_with("sys/policies/acl/")
-            && source.get("policy").and_then(Value::as_str).is_some_and(|text| text.contains("{{"))
-            && existing.as_ref().is_none_or(|target| self.force || *target == source)
-        {
+    /// Returns the paths of the selected items that one of the servers has in a folder.
+    async fn selected_items(&self, folder: &str) -> Result<Vec<String>, RequestError> {
+        let paths = self.names(folder, folder).await?.into_iter().map(|name| format!("{folder}{name}"));
+        Ok(paths.filter(|path| self.selection.contains(path)).collect())
+    }
+
+    async fn copy_policy(&self, path: &str) -> Result<CopyResult, RequestError> {
+        let source = document(&self.source, path).await?.as_ref().and_then(rules);
+        if source.iter().flatten().any(Rule::is_templated) {
             self.report(
                 path,
                 "rules with {{...}} grant nothing, because identities are not copied; add others",
             );
         }
-        if let Some(target) = &existing {
-            let differing = differences(&source, target);
-            if differing.is_empty() {
-                return Ok(CopyResult::Unchanged);
-            }
-            if !self.force && !target.values().all(is_default) {
-                return Ok(CopyResult::Failed(differs_in(&differing)));
-            }
+        if path == DEFAULT_POLICY
+            && source.is_some()
+            && source == document(&self.target, path).await?.as_ref().and_then(rules)
+        {
+            return Ok(CopyResult::Unchanged);
         }
+        self.copy_document(path, path).await
+    }
+
+    /// Copies the settings of a user that the operator has created in the target.
+    async fn copy_user(&self, path: &str) -> Result<CopyResult, RequestError> {
+        if self.target.read(path).await?.is_some() {
+            return self.copy_document(path, path).await;
+        }
+        let reason = "passwords cannot be read; create the user in the target with a new one";
+        Ok(CopyResult::Failed(reason.to_owned()))
+    }
+
+    /// Checks that the CRLs of both servers revoke the same certificates.
+    async fn compare_crl(&self, path: &str) -> Result<CopyResult, RequestError> {
+        let serials = async |api: &Api| {
+            let crl = api.read(path).await?;
+            Ok::<_, RequestError>(crl.map(|mut crl| object(&crl.remove("serials").unwrap_or_default())))
+        };
+        let reason = match (serials(&self.source).await?, serials(&self.target).await?) {
+            (None, target) => return Ok(only_in_target(target.is_some())),
+            (source, target) if source == target => return Ok(CopyResult::Unchanged),
+            (_, None) => "the text of a CRL cannot be read; write it to the target",
+            _ => "the target revokes other certificates; write the present CRL to the target",
+        };
+        Ok(CopyResult::Failed(reason.to_owned()))
+    }
+
+    /// Copies the policy, role or configuration at `path`. `item` is its path in the report.
+    pub async fn copy_document(&self, item: &str, path: &str) -> Result<CopyResult, RequestError> {
+        let existing = document(&self.target, path).await?;
+        let Some(mut source) = document(&self.source, path).await? else {
+            return Ok(only_in_target(existing.is_some()));
+        };
+        let change = match &existing {
+            None => Change::Add(MISSING),
+            Some(target) => {
+                add_omitted(&mut source, target);
+                match differences(&source, target) {
+                    differing if differing.is_empty() => return Ok(CopyResult::Unchanged),
+                    _ if target.values().all(is_default) => {
+                        Change::Add("the target has the default settings")
+                    }
+                    differing => Change::Replace(has_other(&differing)),
+                }
+            }
+        };
+        self.apply(item, change, self.write_document(path, source, existing)).await
+    }
+
+    /// Writes a document to the target, and verifies it.
+    ///
+    /// If the target ignored a field, the write is undone: without one of its restrictions, a role
+    /// would permit more clients than in the source.
+    async fn write_document(
+        &self,
+        path: &str,
+        source: Fields,
+        previous: Option<Fields>,
+    ) -> Result<(), RequestError> {
         self.target.write(path, &source.clone().into()).await?;
         let written = document(&self.target, path).await?.unwrap_or_default();
         let ignored = differences(&source, &written);
         if ignored.is_empty() {
-            return Ok(CopyResult::Copied);
+            return Ok(());
         }
-        match existing {
+        match previous {
             Some(previous) => self.target.write(path, &previous.into()).await?,
             None => self.target.delete(path).await?,
         }
-        Ok(CopyResult::Failed(format!("the target does not support {}", ignored.join(", "))))
+        Err(unsupported(&ignored))
     }
 
-    /// Lists the names at a path of the source. Reports a path that cannot be listed.
-    async fn source_names(&self, path: &str) -> Result<Vec<String>, RequestError> {
-        match self.source.list(path).await {
-            Err(error) if api::is_outage(&error) => Err(error),
-            Err(error) => {
-                self.report(path, format!("cannot be listed: {}", error.cause()));
-                Ok(Vec::new())
-            }
-            names => names,
-        }
-    }
-
-    /// Reports the names in a folder that only the source has.
-    async fn report_missing(&self, folder: &str, reason: &str) -> Result<(), RequestError> {
-        let existing = self.target.list(folder).await?;
-        for name in self.source_names(folder).await? {
-            if !existing.contains(&name) {
-                self.report(&format!("{folder}{name}"), reason);
-            }
-        }
-        Ok(())
-    }
-
-    /// Reports a role whose clients have secret IDs in the source, but none in the target.
+    /// Reports a role that has secret IDs in the source, but none in the target.
     async fn report_secret_ids(&self, role: &str) -> Result<(), RequestError> {
         let path = format!("{role}/secret-id");
-        if !self.source_names(&path).await?.is_empty() && self.target.list(&path).await?.is_empty() {
-            self.report(
-                &path,
-                "secret IDs cannot be read; create new ones in the target for the clients of this role",
-            );
+        let has_ids = async |api: &Api| {
+            Ok::<_, RequestError>(api.read(role).await?.is_some() && !api.list(&path).await?.is_empty())
+        };
+        let is_missing = async { Ok(has_ids(&self.source).await? && !has_ids(&self.target).await?) };
+        if self.or_report(role, is_missing).await? == Some(true) {
+            let reason =
+                "secret IDs cannot be read; create new ones in the target for the clients of this role";
+            self.report(&path, reason);
         }
         Ok(())
     }
@@ -280,29 +208,29 @@ async fn document(api: &Api, path: &str) -> Result<Option<Fields>, RequestError>
     if fields.contains_key("bind_secret_id") {
         fields.extend(api.read(&format!("{path}/role-id")).await?.unwrap_or_default());
     }
-    // Remove deprecated names, such as `policies` for `token_policies`.
+    // Remove the counter of a quota, and deprecated names such as `policies` for `token_policies`.
     let names: Vec<String> = fields.keys().cloned().collect();
-    fields.retain(|name, _| name != "name" && !names.contains(&format!("token_{name}")));
+    fields.retain(|name, _| {
+        !matches!(name.as_str(), "name" | "counter") && !names.contains(&format!("token_{name}"))
+    });
     if fields.get("ocsp_enabled").is_none_or(is_default) {
         fields.retain(|name, _| !name.starts_with("ocsp_"));
     }
     Ok(Some(fields))
 }
 
-fn text<'a>(value: &'a Value, field: &str) -> &'a str {
+/// Returns a text field of an object. Empty if it is missing.
+pub fn text<'a>(value: &'a Value, field: &str) -> &'a str {
     value.get(field).and_then(Value::as_str).unwrap_or_default()
 }
 
-fn object(value: &Value) -> Fields {
+/// Returns the fields of an object. Empty for other values.
+pub fn object(value: &Value) -> Fields {
     value.as_object().cloned().unwrap_or_default()
 }
 
-fn kind_and_version(mount: &Value) -> (&str, bool) {
-    (text(mount, "type"), text(&mount["options"], "version") == "2")
-}
-
 /// Whether a value has the same effect as a missing one.
-fn is_default(value: &Value) -> bool {
+pub fn is_default(value: &Value) -> bool {
     match value {
         Value::Null => true,
         Value::Bool(value) => !value,
@@ -314,7 +242,7 @@ fn is_default(value: &Value) -> bool {
 }
 
 /// Returns the names of the fields of the source that have another value in the target.
-fn differences(source: &Fields, target: &Fields) -> Vec<String> {
+pub fn differences(source: &Fields, target: &Fields) -> Vec<String> {
     let differs = |(name, value): &(&String, &Value)| match target.get(*name) {
         Some(found) => found != *value && !(is_default(found) && is_default(value)),
         None => !is_default(value),
@@ -322,8 +250,38 @@ fn differences(source: &Fields, target: &Fields) -> Vec<String> {
     source.iter().filter(differs).map(|(name, _)| name.clone()).collect()
 }
 
-fn differs_in(names: &[String]) -> String {
-    format!("the target has another value of {}; -force replaces it", names.join(", "))
+/// Adds empty values to the source for the fields that Vault omits and the target has.
+pub fn add_omitted(source: &mut Fields, target: &Fields) {
+    for (name, value) in target.iter().filter(|(name, _)| OMITTED_IF_EMPTY.contains(&name.as_str())) {
+        source.entry(name).or_insert_with(|| match value {
+            Value::Array(_) => json!([]),
+            Value::Number(_) => json!(0),
+            _ => json!(""),
+        });
+    }
+}
+
+/// Describes a difference in these fields.
+pub fn has_other(names: &[String]) -> String {
+    format!("the target has another value of {}", names.join(", "))
+}
+
+/// The error for fields that the target has accepted and not stored.
+pub fn unsupported(names: &[String]) -> RequestError {
+    RequestError::Unreadable(format!("the target does not support {}", names.join(", ")))
+}
+
+/// Returns the rules of a policy that can have an effect in the target, without their positions.
+/// `None` if the target would refuse the policy.
+fn rules(document: &Fields) -> Option<Vec<Rule>> {
+    let policy = Policy::parse("", document.get("policy")?.as_str()?).ok()?;
+    // Keystead has no identities and no control groups.
+    let has_effect =
+        |rule: &Rule| !rule.path.starts_with("identity/") && rule.path != "sys/control-group/request";
+    let mut rules: Vec<_> =
+        policy.rules.into_iter().filter(has_effect).map(|rule| Rule { line: 0, ..rule }).collect();
+    rules.sort_by(|a, b| a.path.cmp(&b.path));
+    Some(rules)
 }
 
 #[cfg(test)]

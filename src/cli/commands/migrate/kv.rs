@@ -7,7 +7,7 @@ use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
 use super::api::Api;
-use super::{CopyResult, Migration};
+use super::{Change, CopyResult, MISSING, Migration, only_in_target};
 use crate::cli::request_error::RequestError;
 use crate::cli::time::Timestamp;
 
@@ -15,7 +15,8 @@ use crate::cli::time::Timestamp;
 const DEFAULT_MAX_VERSIONS: u64 = 10;
 
 /// Settings of a KV version 2 mount or key.
-#[derive(Deserialize)]
+#[derive(Default, Deserialize)]
+#[serde(default)]
 struct Config {
     max_versions: u64,
     delete_version_after: String,
@@ -86,176 +87,294 @@ impl Metadata {
     }
 }
 
+/// A KV version 2 secret of the source.
+struct SourceSecret<'a> {
+    mount: &'a str,
+    key: String,
+    /// The settings of the mount in the target.
+    config: &'a Config,
+    source: Metadata,
+}
+
+impl SourceSecret<'_> {
+    /// Returns the API path of the secret in an area such as `data`.
+    fn path(&self, area: &str) -> String {
+        format!("{}{area}/{}", self.mount, self.key)
+    }
+}
+
+/// The numbers of the versions that differ between the servers, except new ones of the source.
+#[derive(Default)]
+struct Differences {
+    /// The source has deleted them since they were copied.
+    deleted: Vec<u64>,
+    /// The source has destroyed them since they were copied.
+    destroyed: Vec<u64>,
+    /// Only the target has their data.
+    only_in_target: Vec<u64>,
+    /// Only the source can read them.
+    only_in_source: Vec<u64>,
+    /// Only one server deletes them automatically.
+    other_expiry: Vec<u64>,
+    /// Whether the target has data of a deleted version, which cannot be compared.
+    has_deleted_data: bool,
+}
+
+impl Differences {
+    /// Returns the change if only a new copy of the whole secret removes the differences.
+    fn new_copy(&self) -> Option<Change> {
+        let parts = [
+            ("only the target has the data of", &self.only_in_target),
+            ("only the source can read", &self.only_in_source),
+            ("only one server has a deletion time for", &self.other_expiry),
+        ];
+        let parts = parts.iter().filter(|(_, numbers)| !numbers.is_empty());
+        let parts: Vec<_> = parts.map(|(text, numbers)| format!("{text} {}", versions(numbers))).collect();
+        let text = parts.join("; ");
+        match parts.is_empty() {
+            true => None,
+            false if !self.only_in_target.is_empty() => Some(Change::Discard(text)),
+            false if self.has_deleted_data => {
+                Some(Change::Discard(format!("{text}; the target can undelete versions")))
+            }
+            false => Some(Change::Replace(text)),
+        }
+    }
+}
+
+/// Returns a text such as `versions 1, 2`.
+fn versions(numbers: &[u64]) -> String {
+    let mut numbers = numbers.to_vec();
+    numbers.sort_unstable();
+    let texts: Vec<_> = numbers.iter().map(u64::to_string).collect();
+    format!("version{} {}", if texts.len() == 1 { "" } else { "s" }, texts.join(", "))
+}
+
 impl Migration<'_, '_> {
-    /// Copies the secrets of a KV version 1 mount, and counts them in the row `row` of the report.
-    /// `mount` ends with a slash.
-    pub async fn copy_kv1(&self, row: usize, mount: &str) -> Result<(), RequestError> {
+    /// Copies the secrets of a KV version 1 mount. `mount` ends with a slash.
+    pub async fn copy_kv1(&self, mount: &str) -> Result<(), RequestError> {
         let copy = |key: String| async move {
             let path = format!("{mount}{key}");
-            let Some(source) = self.source.read(&path).await? else { return Ok(CopyResult::Unchanged) };
-            match self.target.read(&path).await? {
+            let (source, target) = (self.source.read(&path).await?, self.target.read(&path).await?);
+            let Some(source) = source else { return Ok(only_in_target(target.is_some())) };
+            let change = match target {
+                None => Change::Add(MISSING),
                 Some(target) if target == source => return Ok(CopyResult::Unchanged),
-                Some(_) if !self.force => return Ok(CopyResult::Failed(DIFFERS.to_owned())),
-                _ => {}
-            }
-            self.target.write(&path, &source.into()).await?;
-            Ok(CopyResult::Copied)
+                Some(_) => Change::Replace("the target has other data, which may be newer".to_owned()),
+            };
+            self.apply(&path, change, self.target.write(&path, &source.into())).await
         };
-        self.copy_keys(row, mount, "", copy).await
+        self.copy_keys("kv version 1", mount, "", copy).await
     }
 
-    /// Copies a KV version 2 mount, and counts its secrets in the row `row` of the report.
-    pub async fn copy_kv2(&self, row: usize, mount: &str) -> Result<(), RequestError> {
-        let path = format!("{mount}config");
-        self.count(row, &path, self.copy_document(&path)).await?;
-        let config: Config = parse(self.target.read(&path).await?.unwrap_or_default().into())?;
-        let config = &config;
-        let copy = |key: String| Box::pin(self.copy_versions(mount, config, key));
-        self.copy_keys(row, mount, "metadata/", copy).await
+    /// Copies the secrets of a KV version 2 mount.
+    pub async fn copy_kv2(&self, mount: &str) -> Result<(), RequestError> {
+        let config = self.target.read(&format!("{mount}config")).await?;
+        let config: &Config = &parse(config.unwrap_or_default().into())?;
+        let copy = |key: String| async move {
+            let path = format!("{mount}metadata/{key}");
+            let source = Metadata::read(&self.source, &path).await?;
+            let target = Metadata::read(&self.target, &path).await?;
+            let Some(source) = source else { return Ok(only_in_target(target.is_some())) };
+            self.copy_secret(&SourceSecret { mount, key, config, source }, target).await
+        };
+        self.copy_keys("kv version 2", mount, "metadata/", copy).await
     }
 
-    /// Copies those versions of a secret that the target lacks, and then its metadata.
-    ///
-    /// Versions keep their numbers. A version whose data was deleted becomes a destroyed one.
-    async fn copy_versions(
+    /// Copies the deletions, the new versions and the metadata of a secret.
+    async fn copy_secret(
         &self,
-        mount: &str,
-        config: &Config,
-        key: String,
+        secret: &SourceSecret<'_>,
+        target: Option<Metadata>,
     ) -> Result<CopyResult, RequestError> {
-        let (metadata, data) = (format!("{mount}metadata/{key}"), format!("{mount}data/{key}"));
-        let Some(source) = Metadata::read(&self.source, &metadata).await? else {
-            return Ok(CopyResult::Unchanged);
+        let (path, source) = (format!("{}{}", secret.mount, secret.key), &secret.source);
+        self.note_deleted_versions(&path, source, target.as_ref());
+        let Some(target) = target else {
+            return self.apply(&path, Change::Add(MISSING), self.write_secret(secret, false)).await;
         };
-        let mut target = Metadata::read(&self.target, &metadata).await?;
-        if let Some(found) = &target {
-            let is_newer = found.current_version > source.current_version;
-            let differs = self.has_other_data(&source, found, &data).await?;
-            if self.force && (is_newer || differs) {
-                self.target.delete(&metadata).await?;
-                target = None;
-            } else if differs {
-                return Ok(CopyResult::Failed(DIFFERS.to_owned()));
-            } else if is_newer {
+        let found = self.compare_versions(secret, &target).await?;
+        if let Some(change) = found.new_copy() {
+            return self.apply(&path, change, self.write_secret(secret, true)).await;
+        }
+        let is_behind = target.current_version < source.current_version;
+        // An interrupted run leaves the settings of `settings_for_write` behind.
+        let is_temporary = |name: &str| is_behind && matches!(name, "max_versions" | "delete_version_after");
+        let differs = |(name, value): (&String, &Value)| {
+            source.settings.get(name) != Some(value) && !is_temporary(name)
+        };
+        let change = match target.settings.iter().any(differs) {
+            true if target.settings != Metadata::without_versions().settings => {
+                Change::Replace("the target has other metadata".to_owned())
+            }
+            false if !is_behind && found.deleted.is_empty() && found.destroyed.is_empty() => {
                 return Ok(CopyResult::Unchanged);
             }
+            _ => Change::Add("the source has later changes"),
+        };
+        let write = async {
+            self.change_versions(secret, "delete", &found.deleted).await?;
+            self.change_versions(secret, "destroy", &found.destroyed).await?;
+            let values = self.read_versions(secret, target.current_version).await?;
+            self.write_versions(secret, target, values).await
+        };
+        self.apply(&path, change, write).await
+    }
+
+    /// Names the versions that the source can undelete and the target cannot.
+    fn note_deleted_versions(&self, path: &str, source: &Metadata, target: Option<&Metadata>) {
+        let is_lost = |(number, version): &(&u64, &Version)| {
+            let copy = target.and_then(|target| target.versions.get(*number));
+            !version.destroyed && !version.is_readable() && copy.is_none_or(|copy| copy.destroyed)
+        };
+        let lost: Vec<u64> = source.versions.iter().filter(is_lost).map(|(number, _)| *number).collect();
+        if !lost.is_empty() {
+            let text = format!("the data of the deleted {} cannot be read from the source", versions(&lost));
+            self.report.borrow_mut().add_note(path, text);
         }
-        let is_new = target.is_none();
-        let mut target = target.unwrap_or_else(Metadata::without_versions);
-        let mut changed = self.copy_deletions(&source, &target, mount, &key).await?;
-        let first = source.versions.keys().next().copied().unwrap_or(source.current_version + 1);
-        if is_new && first > 1 {
-            target.current_version = first - 1;
-            self.target.write(&metadata, &json!({ "current_version": first - 1 })).await?;
-        }
-        let has_new_versions = is_new || target.current_version < source.current_version;
-        for number in target.current_version + 1..=source.current_version {
-            let version = source.versions.get(&number);
-            let value = match version.is_some_and(Version::is_readable) {
-                true => self.source.read_version(&data, number).await?,
+    }
+
+    /// Compares each version of the target with that of the source.
+    ///
+    /// Clients can have written versions to the target that have the same numbers as those of the
+    /// source. A version is known to be a copy only if a later one is equal on both servers.
+    async fn compare_versions(
+        &self,
+        secret: &SourceSecret<'_>,
+        target: &Metadata,
+    ) -> Result<Differences, RequestError> {
+        let (source, data) = (&secret.source, secret.path("data"));
+        let next = source.versions.range(target.current_version + 1..).next().map(|(_, next)| next);
+        let (mut found, mut is_copy) = (Differences::default(), false);
+        for (&number, version) in target.versions.iter().rev() {
+            let value = match version.is_readable() {
+                true => self.target.read_version(&data, number).await?,
                 false => None,
             };
-            let settings = settings_for_write(&source, version, config);
-            self.change_settings(&metadata, &mut target, &settings).await?;
-            let body = json!({ "data": value, "options": { "cas": number - 1 } });
-            self.target.write(&data, &body).await?;
-            if value.is_none() {
-                self.destroy(mount, &key, number).await?;
-                if version.is_some_and(|version| !version.destroyed) {
-                    self.report.borrow_mut().deleted_versions += 1;
+            found.has_deleted_data |= value.is_none() && !version.destroyed;
+            let is_older = |next: &Version| unix(&version.created_time) <= unix(&next.created_time);
+            let list = match source.versions.get(&number) {
+                Some(original) if original.is_readable() => {
+                    if value.is_none() {
+                        &mut found.only_in_source
+                    } else if value != self.source.read_version(&data, number).await? {
+                        &mut found.only_in_target
+                    } else {
+                        is_copy = true;
+                        if original.deletion_time.is_empty() == version.deletion_time.is_empty() {
+                            continue;
+                        }
+                        &mut found.other_expiry
+                    }
                 }
-            }
+                _ if number > source.current_version => &mut found.only_in_target,
+                _ if version.destroyed => continue,
+                // An interrupted run has written a version without data, and has not destroyed it.
+                _ if value == Some(Value::Null) => &mut found.destroyed,
+                Some(deleted) if !deleted.destroyed => match value {
+                    None => continue,
+                    Some(_) if unix(&deleted.deletion_time) >= target.updated => &mut found.deleted,
+                    Some(_) => &mut found.only_in_target,
+                },
+                // The new versions will displace it, as they did in the source.
+                None if next.is_some_and(|next| is_copy || is_older(next)) => continue,
+                _ if is_copy => &mut found.destroyed,
+                _ => &mut found.only_in_target,
+            };
+            list.push(number);
         }
-        let is_default = target.settings == Metadata::without_versions().settings;
-        if !has_new_versions && !is_default && !self.force && target.settings != source.settings {
-            return Ok(CopyResult::Failed(
-                "its metadata differ in the target; -force replaces them".to_owned(),
-            ));
-        }
-        changed |= self.change_settings(&metadata, &mut target, &source.settings).await?;
-        Ok(if changed || has_new_versions { CopyResult::Copied } else { CopyResult::Unchanged })
+        found.has_deleted_data |= !found.deleted.is_empty();
+        let displaced = source.versions.range(..=target.current_version);
+        let displaced = displaced
+            .filter(|(number, version)| version.is_readable() && !target.versions.contains_key(number));
+        found.only_in_source.extend(displaced.map(|(number, _)| *number));
+        Ok(found)
     }
 
-    /// Whether the target has a secret of the same name that is not an earlier copy.
-    async fn has_other_data(
+    /// Copies a secret with all its versions. `replace` deletes that of the target before.
+    async fn write_secret(&self, secret: &SourceSecret<'_>, replace: bool) -> Result<(), RequestError> {
+        let (source, metadata) = (&secret.source, secret.path("metadata"));
+        // The target keeps its secret if the source cannot be read.
+        let values = self.read_versions(secret, 0).await?;
+        if replace {
+            self.target.delete(&metadata).await?;
+        }
+        let mut target = Metadata::without_versions();
+        let first = source.versions.keys().next();
+        if first != Some(&1) {
+            target.current_version = first.map_or(source.current_version, |first| first.saturating_sub(1));
+            self.target.write(&metadata, &json!({ "current_version": target.current_version })).await?;
+        }
+        self.write_versions(secret, target, values).await
+    }
+
+    /// Reads the data of the readable versions of the source that follow the version `after`.
+    async fn read_versions(
         &self,
-        source: &Metadata,
-        target: &Metadata,
-        data: &str,
-    ) -> Result<bool, RequestError> {
-        let is_in_both = |number: &&u64| {
-            [source, target].iter().all(|side| side.versions.get(number).is_some_and(Version::is_readable))
-        };
-        if let Some(number) = target.versions.keys().rev().find(is_in_both) {
-            let values = (
-                self.source.read_version(data, *number).await?,
-                self.target.read_version(data, *number).await?,
-            );
-            return Ok(values.0 != values.1);
+        secret: &SourceSecret<'_>,
+        after: u64,
+    ) -> Result<BTreeMap<u64, Value>, RequestError> {
+        let (mut values, data) = (BTreeMap::new(), secret.path("data"));
+        for (&number, version) in secret.source.versions.range(after + 1..) {
+            if version.is_readable() {
+                values.extend(self.source.read_version(&data, number).await?.map(|value| (number, value)));
+            }
         }
-        // There is nothing to compare. An earlier copy is older than the next version of the
-        // source.
-        let next = source.versions.range(target.current_version + 1..).next();
-        let is_newer = |version: &Version| {
-            version.is_readable()
-                && next.is_some_and(|(_, next)| unix(&version.created_time) > unix(&next.created_time))
-        };
-        Ok(target.versions.values().any(is_newer))
+        Ok(values)
     }
 
-    /// Deletes or destroys copied versions that the source has deleted or destroyed since.
-    /// Returns whether there were any.
-    async fn copy_deletions(
+    /// Writes the versions that the target lacks, and then the metadata.
+    ///
+    /// Versions keep their numbers. A version without an entry in `values` becomes a destroyed one.
+    async fn write_versions(
         &self,
-        source: &Metadata,
-        target: &Metadata,
-        mount: &str,
-        key: &str,
-    ) -> Result<bool, RequestError> {
-        let mut changed = false;
-        for (number, version) in &source.versions {
-            let is_copied = target.versions.get(number).is_some_and(Version::is_readable);
-            if version.is_readable() || !is_copied {
-                continue;
+        secret: &SourceSecret<'_>,
+        mut target: Metadata,
+        values: BTreeMap<u64, Value>,
+    ) -> Result<(), RequestError> {
+        let (source, metadata) = (&secret.source, secret.path("metadata"));
+        for number in target.current_version + 1..=source.current_version {
+            let settings = settings_for_write(source, source.versions.get(&number), secret.config);
+            self.change_settings(&metadata, &mut target, &settings).await?;
+            let body = json!({ "data": values.get(&number), "options": { "cas": number - 1 } });
+            self.target.write(&secret.path("data"), &body).await?;
+            if !values.contains_key(&number) {
+                self.change_versions(secret, "destroy", &[number]).await?;
             }
-            // An interrupted run may have written a version without data, and not destroyed it.
-            let value = self.target.read_version(&format!("{mount}data/{key}"), *number).await?;
-            if version.destroyed || value.is_none_or(|value| value.is_null()) {
-                self.destroy(mount, key, *number).await?;
-            } else if unix(&version.deletion_time) >= target.updated {
-                self.target.write(&format!("{mount}delete/{key}"), &json!({ "versions": [number] })).await?;
-            } else {
-                continue;
-            }
-            changed = true;
         }
-        Ok(changed)
+        self.change_settings(&metadata, &mut target, &source.settings).await
     }
 
-    async fn destroy(&self, mount: &str, key: &str, number: u64) -> Result<(), RequestError> {
-        self.target.write(&format!("{mount}destroy/{key}"), &json!({ "versions": [number] })).await
+    /// Deletes or destroys versions in the target. `action` is `delete` or `destroy`.
+    async fn change_versions(
+        &self,
+        secret: &SourceSecret<'_>,
+        action: &str,
+        numbers: &[u64],
+    ) -> Result<(), RequestError> {
+        if numbers.is_empty() {
+            return Ok(());
+        }
+        self.target.write(&secret.path(action), &json!({ "versions": numbers })).await
     }
 
-    /// Writes the settings of a secret that differ. Returns whether there were any.
+    /// Writes the settings of a secret that differ.
     async fn change_settings(
         &self,
         path: &str,
         target: &mut Metadata,
         settings: &Map<String, Value>,
-    ) -> Result<bool, RequestError> {
+    ) -> Result<(), RequestError> {
         let changes = settings.iter().filter(|(name, value)| target.settings.get(*name) != Some(*value));
         let changes: Map<String, Value> =
             changes.map(|(name, value)| (name.clone(), value.clone())).collect();
         if changes.is_empty() {
-            return Ok(false);
+            return Ok(());
         }
         self.target.write(path, &changes.into()).await?;
         target.settings.clone_from(settings);
-        Ok(true)
+        Ok(())
     }
 }
-
-const DIFFERS: &str = "the target has other data at this path; -force replaces them";
 
 /// Returns the secret's settings for writing a version.
 /// With them, the target keeps all versions, and deletes this one at the same time as the source.

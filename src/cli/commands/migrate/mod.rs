@@ -2,19 +2,27 @@
 //!
 //! Both servers run, and the source is only read.
 //! The command keeps no state: it compares both servers and copies what the target lacks, so an
-//! interrupted run is continued by a second one.
+//! interrupted run is continued by a second one. A run that has written ends with a second
+//! [`Pass`] over the same items, which only compares. Every write goes through
+//! [`Migration::apply`], which decides whether the flags permit it.
 //!
 //! - [`api`] sends requests to one of the two servers.
 //! - [`kv`] copies the secrets of KV version 1 and 2.
-//! - [`documents`] copies policies, mounts and roles.
+//! - [`mounts`] copies secrets engines and auth methods with their settings.
+//! - [`documents`] copies policies, roles and quotas.
+//! - [`uncopied`] reports restrictions of the source that this command does not copy.
+//! - [`selection`] has the paths of `-path`.
 //! - [`report`] counts what was copied and lists what was not.
 
 mod api;
 mod documents;
 mod kv;
+mod mounts;
 mod report;
+mod selection;
+mod uncopied;
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::future::Future;
 
 use futures_util::{Stream, TryStreamExt as _, stream};
@@ -30,6 +38,7 @@ use crate::cli::{Command, Invocation, Outcome, RequestMode};
 use crate::client::{Address, Cause, Client, ClientConfig, Scheme, Token};
 use api::Api;
 use report::Report;
+use selection::Selection;
 
 /// Number of secrets that are copied at the same time.
 const PARALLEL: usize = 16;
@@ -52,12 +61,13 @@ pub const COMMANDS: &[Command] = &[
         about: "Copies the data of a running HashiCorp Vault or OpenBao server into this cluster:\n\n    \
                 $ export VAULT_FROM_TOKEN=...\n    \
                 $ {program} migrate vault -from=https://old.example:8200 -from-ca-cert=old-ca.pem\n\n\
-                It copies kv secrets with all versions, policies, AppRole and certificate roles, token roles, and rate \
-                limit quotas. \
-                It never writes to the source. The report at the end lists what was not copied, with the reason.\n\n\
+                It copies kv secrets with all versions, policies, AppRole and certificate roles, token roles, quotas, \
+                and the settings of mounts. It never writes to the source. At the end it compares both servers, and \
+                lists each difference and each restriction of the source that it cannot copy.\n\n\
                 Run the command again to continue after an interruption, or to copy what was added to the source \
-                since. Data that differ in this cluster are kept, except with -force.\n\n\
-                The exit code is 0 if everything was copied, and 2 if something is left to do.",
+                since. Data that differ in this cluster are kept. To replace them, name them:\n\n    \
+                $ {program} migrate vault -from=https://old.example:8200 -force -path=secret/app\n\n\
+                The exit code is 0 if both servers agree, and 2 if something is left to do.",
         flags: FLAGS,
         run: Some(run),
         ..Command::DEFAULT
@@ -72,21 +82,63 @@ const FLAGS: &[Flag] = &[
         "Token for that server. Other users of this machine can see it here: prefer VAULT_FROM_TOKEN or the prompt.",
     ),
     Flag::new("from-ca-cert", Kind::Text, "PEM file with trusted CA certificates for that server."),
+    Flag::new("dry-run", Kind::Bool, "Write nothing. List what would be copied or replaced."),
+    Flag::new(
+        "path",
+        Kind::List,
+        "Copy and compare only this item, with its path as in the report. A path that ends with a slash selects \
+         everything below it. This can be specified multiple times.",
+    ),
     Flag::new(
         "force",
         Kind::Bool,
-        "Replace data that differ in this cluster by those of the source, even if they are newer.",
+        "Replace the items of -path that differ in this cluster, even if they are newer. Versions of a secret \
+         that only this cluster has are discarded only if -path names the secret itself.",
     ),
 ];
+
+/// The difference of an item that only the source has.
+const MISSING: &str = "the target lacks it";
+
+/// The reason for an item that only the target has. The command cannot tell why, so it keeps it.
+const ONLY_IN_TARGET: &str = "only the target has it; delete it there if it was deleted in the source";
+
+/// One walk over all selected items.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Pass {
+    /// Copies the items.
+    Copy,
+    /// Lists what `Copy` would do.
+    DryRun,
+    /// Lists the differences that remain after `Copy`.
+    Compare,
+}
+
+/// A write to the target, with the difference that it removes.
+enum Change {
+    /// The target loses nothing.
+    Add(&'static str),
+    /// The target loses a value that may be newer. This needs `-force`.
+    Replace(String),
+    /// The target loses versions of a secret. This needs `-force` and the path of the secret.
+    Discard(String),
+}
 
 /// Result of copying one item, such as a secret.
 enum CopyResult {
     /// The item was created or changed in the target.
     Copied,
+    /// The item had this difference in the target, and was replaced.
+    Replaced(String),
     /// The target has the same item already.
     Unchanged,
     /// The item was not copied, for this reason.
     Failed(String),
+}
+
+/// Returns the result for an item that the source does not have.
+fn only_in_target(is_in_target: bool) -> CopyResult {
+    if is_in_target { CopyResult::Failed(ONLY_IN_TARGET.to_owned()) } else { CopyResult::Unchanged }
 }
 
 /// State of a running `migrate vault` command.
@@ -94,6 +146,9 @@ struct Migration<'a, 'u> {
     source: Api,
     target: Api,
     force: bool,
+    selection: Selection,
+    pass: Cell<Pass>,
+    has_written: Cell<bool>,
     report: RefCell<Report>,
     display: RefCell<(&'a mut Ui<'u>, ProgressDisplay)>,
 }
@@ -105,26 +160,43 @@ fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
             "This command sends many requests, so it does not support -output-curl-string and -output-policy";
         return Err(invocation.fail(text));
     }
+    let (force, is_dry_run) = (invocation.flags.bool("force"), invocation.flags.bool("dry-run"));
+    let selection = Selection::new(&invocation.flags.list("path"));
+    if force && !is_dry_run && selection.is_everything() {
+        return Err(invocation.fail(
+            "-force needs -path, because it replaces data that can be newer than those of the source. \
+             -force -dry-run lists everything that differs",
+        ));
+    }
     let source = open_source(invocation)?;
     let (target, runtime) = invocation.session()?.into_client();
-    let force = invocation.flags.bool("force");
     let migration = Migration {
         source: Api(source),
         target: Api(target),
         force,
+        selection,
+        pass: Cell::new(if is_dry_run { Pass::DryRun } else { Pass::Copy }),
+        has_written: Cell::new(false),
         report: RefCell::default(),
         display: RefCell::new((&mut *invocation.ui, ProgressDisplay::new("Checked"))),
     };
     if let Err((context, error)) = runtime.block_on(migration.check_servers()) {
         return Err(invocation.report_api_error(context, &error));
     }
-    let outcome = runtime.block_on(migration.copy_all());
-    let Migration { report, display, .. } = migration;
+    let outcome = runtime.block_on(Box::pin(migration.copy_and_compare()));
+    let Migration { report, display, selection, .. } = migration;
     display.into_inner().0.progress("");
     let report = report.into_inner();
     let is_complete = outcome.is_ok() && report.is_complete();
     let (ui, format) = invocation.printer();
-    let printed = report.print(ui, format, is_complete);
+    let result = match (is_complete, selection.is_everything()) {
+        (true, true) => "The servers agree.",
+        (true, false) => "The servers agree in the selected paths. Nothing else was compared.",
+        (false, _) if outcome.is_err() => "The servers were not compared completely.",
+        (false, _) if is_dry_run => "The servers differ. This dry run has changed nothing.",
+        (false, _) => "The servers differ. Solve the items to do, and run the command again.",
+    };
+    let printed = report.print(ui, format, is_complete, result);
     if let Err(error) = outcome {
         invocation.report_api_error("The migration stopped. Run the command again to continue it", &error);
         if error.status() == Some(403) {
@@ -207,12 +279,69 @@ impl Migration<'_, '_> {
         Ok(())
     }
 
+    /// Copies the selected items, and compares both servers.
+    /// A pass that has not written anything is such a comparison already.
+    async fn copy_and_compare(&self) -> Result<(), RequestError> {
+        self.copy_all().await?;
+        if self.has_written.get() {
+            self.pass.set(Pass::Compare);
+            self.copy_all().await?;
+        }
+        if self.selection.is_everything() {
+            self.report_uncopied().await?;
+        }
+        for path in self.selection.unused() {
+            self.report(
+                path,
+                "-path selects nothing on both servers; the path of a folder ends with a slash",
+            );
+        }
+        Ok(())
+    }
+
     async fn copy_all(&self) -> Result<(), RequestError> {
         self.copy_policies().await?;
         self.copy_secrets_engines().await?;
         self.copy_auth_methods().await?;
-        self.copy_quotas().await?;
-        self.report_unsupported().await
+        self.copy_quotas().await
+    }
+
+    /// Runs `write` if the pass and the flags permit this change of the item at `path`.
+    /// Otherwise returns the difference with its remedy.
+    async fn apply(
+        &self,
+        path: &str,
+        change: Change,
+        write: impl Future<Output = Result<(), RequestError>>,
+    ) -> Result<CopyResult, RequestError> {
+        let (difference, result) = match change {
+            Change::Replace(difference) if !(self.force && self.selection.contains(path)) => {
+                return Ok(CopyResult::Failed(format!("{difference}; -force with -path replaces it")));
+            }
+            Change::Discard(difference) if !(self.force && self.selection.names(path)) => {
+                let remedy = "-force discards these data if -path names this secret itself";
+                return Ok(CopyResult::Failed(format!("{difference}; {remedy}")));
+            }
+            Change::Add(difference) => (difference.to_owned(), CopyResult::Copied),
+            Change::Replace(difference) | Change::Discard(difference) => {
+                (difference.clone(), CopyResult::Replaced(difference))
+            }
+        };
+        let consequence = match self.pass.get() {
+            Pass::Copy => {
+                self.has_written.set(true);
+                return Box::pin(write).await.map(|()| result);
+            }
+            Pass::DryRun if matches!(result, CopyResult::Copied) => "it would be copied",
+            Pass::DryRun => "it would be replaced",
+            Pass::Compare => "found after the copy; run the command again",
+        };
+        Ok(CopyResult::Failed(format!("{difference}; {consequence}")))
+    }
+
+    /// Adds a row to the report, and returns its index.
+    fn add_row(&self, kind: &'static str, path: &str) -> usize {
+        self.report.borrow_mut().add_row(kind, path)
     }
 
     /// Waits until one item is copied, and adds the result to a row of the report.
@@ -225,12 +354,12 @@ impl Migration<'_, '_> {
         path: &str,
         copy: impl Future<Output = Result<CopyResult, RequestError>>,
     ) -> Result<(), RequestError> {
-        let result = match copy.await {
+        let result = match Box::pin(copy).await {
             Err(error) if api::is_outage(&error) => return Err(error),
             Err(error) => CopyResult::Failed(error.cause()),
             Ok(result) => result,
         };
-        let done = self.report.borrow_mut().add_result(row, path, result);
+        let done = self.report.borrow_mut().add_result(self.pass.get(), row, path, result);
         let (ui, progress) = &mut *self.display.borrow_mut();
         progress.update(ui, done, "items");
         Ok(())
@@ -238,12 +367,57 @@ impl Migration<'_, '_> {
 
     /// Reports an item that this command cannot copy, so that the operator has to create it.
     fn report(&self, path: &str, reason: impl Into<String>) {
-        self.report.borrow_mut().add_issue(path, reason.into(), true);
+        self.report.borrow_mut().add_to_do(path, reason.into());
     }
 
-    /// Streams all keys below a folder of the source, which is empty or ends with a slash.
+    /// Waits for a read. If a server refuses it, reports `path` and returns `None`.
+    ///
+    /// # Errors
+    /// Only if a server no longer responds.
+    async fn or_report<T>(
+        &self,
+        path: &str,
+        read: impl Future<Output = Result<T, RequestError>>,
+    ) -> Result<Option<T>, RequestError> {
+        match Box::pin(read).await {
+            Ok(value) => Ok(Some(value)),
+            Err(error) if api::is_outage(&error) => Err(error),
+            Err(error) => {
+                self.report(path, format!("cannot be read: {}", error.cause()));
+                Ok(None)
+            }
+        }
+    }
+
+    /// Returns the sorted names that one of the servers lists at `path`, if the selection reaches
+    /// this folder. `folder` is its path in the report.
+    async fn names(&self, folder: &str, path: &str) -> Result<Vec<String>, RequestError> {
+        if !self.selection.reaches(folder) {
+            return Ok(Vec::new());
+        }
+        let both = async { Ok([self.source.list(path).await?, self.target.list(path).await?].concat()) };
+        let mut names = self.or_report(folder, both).await?.unwrap_or_default();
+        names.sort_unstable();
+        names.dedup();
+        // A server would normalize such a path and return another folder.
+        names.retain(|name| {
+            let is_odd = matches!(name.trim_end_matches('/'), "" | "." | "..");
+            if is_odd {
+                self.report(&format!("{folder}{name}"), "a path with this name cannot be requested");
+            }
+            !is_odd
+        });
+        Ok(names)
+    }
+
+    /// Streams the selected keys that one of the servers has in a mount.
+    /// `area` is the path below the mount that lists them.
     /// Only the listings of the current folder and its parents are in memory.
-    fn keys_below<'a>(&'a self, folder: &'a str) -> impl Stream<Item = Result<String, RequestError>> + 'a {
+    fn keys<'a>(
+        &'a self,
+        mount: &'a str,
+        area: &'a str,
+    ) -> impl Stream<Item = Result<String, RequestError>> + 'a {
         let unread = vec![vec![String::new()].into_iter()];
         stream::try_unfold(unread, move |mut unread| async move {
             while let Some(listing) = unread.last_mut() {
@@ -251,50 +425,36 @@ impl Migration<'_, '_> {
                     unread.pop();
                     continue;
                 };
-                if !key.is_empty() && !key.ends_with('/') {
+                let item = format!("{mount}{key}");
+                if item.ends_with('/') {
+                    let names = self.names(&item, &format!("{mount}{area}{key}")).await?;
+                    let keys: Vec<_> = names.into_iter().map(|name| format!("{key}{name}")).collect();
+                    unread.push(keys.into_iter());
+                } else if self.selection.contains(&item) {
                     return Ok(Some((key, unread)));
-                }
-                let path = format!("{folder}{key}");
-                match self.source.list(&path).await {
-                    Ok(names) => {
-                        // The server would normalize such a path and return another folder.
-                        let (names, odd): (Vec<_>, Vec<_>) = names
-                            .into_iter()
-                            .partition(|name| !matches!(name.trim_end_matches('/'), "" | "." | ".."));
-                        for name in odd {
-                            self.report(
-                                &format!("{path}{name}"),
-                                "a path with this name cannot be requested",
-                            );
-                        }
-                        let keys: Vec<_> = names.into_iter().map(|name| format!("{key}{name}")).collect();
-                        unread.push(keys.into_iter());
-                    }
-                    Err(error) if api::is_outage(&error) => return Err(error),
-                    Err(error) => self.report(&path, format!("cannot be listed: {}", error.cause())),
                 }
             }
             Ok(None)
         })
     }
 
-    /// Copies all secrets of a mount, several at a time.
-    /// `folder` is the path below the mount that lists them.
+    /// Copies the selected secrets of a mount, several at a time, and counts them in a new row.
+    /// `area` is the path below the mount that lists them.
     async fn copy_keys<F>(
         &self,
-        row: usize,
+        kind: &'static str,
         mount: &str,
-        folder: &str,
+        area: &str,
         copy: impl Fn(String) -> F,
     ) -> Result<(), RequestError>
     where
         F: Future<Output = Result<CopyResult, RequestError>>,
     {
-        let copy = &copy;
+        let (row, copy) = (self.add_row(kind, mount), &copy);
         let one = |key: String| async move {
             let path = format!("{mount}{key}");
             self.count(row, &path, copy(key)).await
         };
-        self.keys_below(&format!("{mount}{folder}")).try_for_each_concurrent(PARALLEL, one).await
+        self.keys(mount, area).try_for_each_concurrent(PARALLEL, one).await
     }
 }

@@ -1,24 +1,26 @@
 //! The report at the end of a migration.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use serde_json::json;
 
-use super::CopyResult;
+use super::{CopyResult, Pass};
 use crate::cli::output::{self, Document, Format};
 use crate::cli::ui::Ui;
 
-/// Maximum number of issues that are listed.
-/// The others are only counted, so that the report stays small.
-const MAX_LISTED: usize = 1_000;
-
-/// Report of a migration: the number of copied items, and the items that were not copied.
+/// Report of a migration: the number of copied items, and each item that was not copied.
 #[derive(Default)]
 pub struct Report {
     rows: Vec<Row>,
-    issues: Vec<Issue>,
-    unlisted: u64,
+    /// Path and reason of everything that the operator has to do.
+    to_do: BTreeSet<(String, String)>,
+    /// Path and text of the remarks that need no action.
+    notes: BTreeSet<(String, String)>,
+    /// The paths that were not copied before the final comparison.
+    failed: BTreeSet<String>,
+    /// The paths that `-force` has replaced, with their former difference.
+    replaced: BTreeMap<String, String>,
     done: u64,
-    /// Number of versions that became destroyed ones, because a deleted version cannot be read.
-    pub deleted_versions: u64,
 }
 
 /// Number of copied items for one mount, or for one kind of settings.
@@ -30,13 +32,6 @@ struct Row {
     failed: u64,
 }
 
-struct Issue {
-    path: String,
-    reason: String,
-    /// Whether the operator has to do something.
-    needs_operator: bool,
-}
-
 impl Report {
     /// Adds a row for a mount or a kind of settings, and returns its index.
     pub fn add_row(&mut self, kind: &'static str, path: &str) -> usize {
@@ -45,88 +40,92 @@ impl Report {
     }
 
     /// Counts the result for one item in a row. Returns the number of results in all rows.
-    pub fn add_result(&mut self, row: usize, path: &str, result: CopyResult) -> u64 {
+    /// The final comparison counts nothing. It adds the differences that are not listed yet.
+    pub fn add_result(&mut self, pass: Pass, row: usize, path: &str, result: CopyResult) -> u64 {
         let row = &mut self.rows[row];
         match result {
+            CopyResult::Failed(reason) if pass == Pass::Compare && !self.failed.contains(path) => {
+                self.add_to_do(path, reason);
+            }
+            _ if pass == Pass::Compare => {}
             CopyResult::Copied => row.copied += 1,
+            CopyResult::Replaced(difference) => {
+                row.copied += 1;
+                self.replaced.insert(path.to_owned(), difference);
+            }
             CopyResult::Unchanged => row.unchanged += 1,
             CopyResult::Failed(reason) => {
                 row.failed += 1;
-                self.add_issue(path, reason, true);
+                self.failed.insert(path.to_owned());
+                self.add_to_do(path, reason);
             }
         }
         self.done += 1;
         self.done
     }
 
-    /// Adds an item that was not copied. `needs_operator` if the operator has to create it.
-    pub fn add_issue(&mut self, path: &str, reason: String, needs_operator: bool) {
-        if self.issues.len() < MAX_LISTED {
-            self.issues.push(Issue { path: path.to_owned(), reason, needs_operator });
-        } else {
-            self.unlisted += 1;
-        }
+    /// Adds an item that the operator has to solve.
+    pub fn add_to_do(&mut self, path: &str, reason: String) {
+        self.to_do.insert((path.to_owned(), reason));
     }
 
-    /// Whether every item was copied that needs to be, so that the operator has nothing left to do.
+    /// Adds a remark that needs no action.
+    pub fn add_note(&mut self, path: &str, text: String) {
+        self.notes.insert((path.to_owned(), text));
+    }
+
+    /// Whether the operator has nothing left to do.
     pub fn is_complete(&self) -> bool {
-        self.unlisted == 0 && !self.issues.iter().any(|issue| issue.needs_operator)
+        self.to_do.is_empty()
     }
 
     /// Prints the report. Returns exit code 0, or 1 if it cannot be printed in this format.
-    /// `is_complete` is for JSON and YAML: whether the migration ended and nothing is left to do.
-    pub fn print(mut self, ui: &mut Ui<'_>, format: Format, is_complete: bool) -> i32 {
-        if self.deleted_versions > 0 {
-            let reason = format!(
-                "{} deleted versions have no data in the target, because they cannot be read",
-                self.deleted_versions
-            );
-            self.issues.push(Issue { path: "kv".to_owned(), reason, needs_operator: false });
-        }
-        let reason = "tokens and leases are not copied; clients log in again".to_owned();
-        self.issues.push(Issue { path: "auth/token/".to_owned(), reason, needs_operator: false });
+    /// `is_complete` says whether the servers were compared and agree. `result` is the last line.
+    pub fn print(mut self, ui: &mut Ui<'_>, format: Format, is_complete: bool, result: &str) -> i32 {
         self.rows.retain(|row| row.copied + row.unchanged + row.failed > 0);
-        self.issues.sort_by_key(|issue| !issue.needs_operator);
         if format != Format::Table {
             return output::print(ui, format, self.document(is_complete));
         }
+        let mut table = |header: &[&str], rows: Vec<Vec<String>>| {
+            if !rows.is_empty() {
+                ui.output(&format!("{}\n", output::table(header, &rows)));
+            }
+        };
         let row = |row: &Row| {
             let counts = [row.copied, row.unchanged, row.failed].map(|count| count.to_string());
             [row.kind.to_owned(), row.path.clone()].into_iter().chain(counts).collect()
         };
-        let rows: Vec<Vec<String>> = self.rows.iter().map(row).collect();
-        if !rows.is_empty() {
-            let header = ["Kind", "Path", "Copied", "Unchanged", "Not Copied"];
-            ui.output(&format!("{}\n", output::table(&header, &rows)));
-        }
-        let row = |issue: &Issue| {
-            let to_do = if issue.needs_operator { "yes" } else { "no" };
-            vec![issue.path.clone(), to_do.to_owned(), issue.reason.clone()]
-        };
-        let rows: Vec<Vec<String>> = self.issues.iter().map(row).collect();
-        ui.output(&output::table(&["Not Copied", "To Do", "Reason"], &rows));
-        if self.unlisted > 0 {
-            ui.output(&format!(
-                "\n{} more are not listed. Run the command again after solving these.",
-                self.unlisted
-            ));
-        }
+        table(&["Kind", "Path", "Copied", "Unchanged", "Not Copied"], self.rows.iter().map(row).collect());
+        let replaced = self.replaced.iter().map(|(path, difference)| vec![path.clone(), difference.clone()]);
+        table(&["Replaced", "Former Difference"], replaced.collect());
+        let issues = self.issues().map(|((path, reason), is_to_do)| {
+            vec![path.clone(), if is_to_do { "yes" } else { "no" }.to_owned(), reason.clone()]
+        });
+        table(&["Not Copied", "To Do", "Reason"], issues.collect());
+        ui.output(result);
         0
     }
 
-    fn document(self, is_complete: bool) -> Document {
-        let row = |row: Row| {
+    /// Returns the items to do and then the notes, each with whether it is an item to do.
+    fn issues(&self) -> impl Iterator<Item = (&(String, String), bool)> {
+        self.to_do.iter().map(|issue| (issue, true)).chain(self.notes.iter().map(|issue| (issue, false)))
+    }
+
+    fn document(&self, is_complete: bool) -> Document {
+        let row = |row: &Row| {
             json!({
                 "kind": row.kind, "path": row.path,
                 "copied": row.copied, "unchanged": row.unchanged, "not_copied": row.failed,
             })
         };
-        let issue = |issue: Issue| json!({ "path": issue.path, "reason": issue.reason, "needs_operator": issue.needs_operator });
+        let issues = self.issues().map(
+            |((path, reason), is_to_do)| json!({ "path": path, "reason": reason, "needs_operator": is_to_do }),
+        );
         Document::object([
             ("complete", json!(is_complete)),
-            ("copied", self.rows.into_iter().map(row).collect()),
-            ("not_copied", self.issues.into_iter().map(issue).collect()),
-            ("not_listed", json!(self.unlisted)),
+            ("copied", self.rows.iter().map(row).collect()),
+            ("replaced", self.replaced.keys().map(String::as_str).collect()),
+            ("not_copied", issues.collect()),
         ])
     }
 }

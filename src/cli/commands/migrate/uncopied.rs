@@ -1,0 +1,157 @@
+//! Reports the restrictions and settings of the source that the command does not copy.
+
+use serde_json::Value;
+
+use super::Migration;
+use super::api::Api;
+use super::documents::{Fields, differences, has_other, is_default, text};
+use crate::cli::request_error::RequestError;
+
+const NO_IDENTITIES: &str =
+    "identities are not copied; add these policies to the roles or users of the clients";
+const NO_SENTINEL: &str = "the target has no Sentinel policies; restrict these clients with ACL policies";
+
+/// Folders with items that Keystead does not have, and the reason for the report.
+const UNSUPPORTED: [(&str, &str); 5] = [
+    ("identity/group/name/", NO_IDENTITIES),
+    ("identity/mfa/login-enforcement/", "the target has no MFA; these clients would log in without it"),
+    ("sys/policies/egp/", NO_SENTINEL),
+    ("sys/policies/rgp/", NO_SENTINEL),
+    ("sys/namespaces/", "a child namespace is copied by a run with -namespace"),
+];
+
+/// Settings of the whole server, which are compared.
+const SERVER_SETTINGS: [&str; 2] = ["sys/config/cors", "sys/quotas/config"];
+
+/// Paths that only Keystead has, and that it exempts from rate limits.
+const OWN_EXEMPT_PATHS: [&str; 4] =
+    ["sys/livez", "sys/readyz", "sys/storage/raft/bootstrap/*", "sys/unseal-members"];
+
+/// The endpoint that shows the configuration file.
+const CONFIGURATION: &str = "sys/config/state/sanitized";
+
+impl Migration<'_, '_> {
+    /// Reports audit devices, identities, settings of the server, and features that Keystead lacks.
+    pub async fn report_uncopied(&self) -> Result<(), RequestError> {
+        let note = "tokens and leases are not copied; clients log in again";
+        self.report.borrow_mut().add_note("auth/token/", note.to_owned());
+        for (folder, reason) in UNSUPPORTED {
+            for name in self.or_report(folder, self.source.list(folder)).await?.unwrap_or_default() {
+                self.report(&format!("{folder}{name}"), reason);
+            }
+        }
+        for path in SERVER_SETTINGS {
+            self.or_report(path, self.compare_settings(path)).await?;
+        }
+        self.or_report("sys/audit", self.report_audit_devices()).await?;
+        self.or_report("identity/entity/name/", self.report_entities()).await?;
+        self.or_report("sys/mounts/cubbyhole/tune", self.compare_lease_limits()).await?;
+        self.or_report(CONFIGURATION, self.report_configuration()).await?;
+        Ok(())
+    }
+
+    async fn report_audit_devices(&self) -> Result<(), RequestError> {
+        let existing = self.target.read("sys/audit").await?.unwrap_or_default();
+        for (path, device) in self.source.read("sys/audit").await?.unwrap_or_default() {
+            if !existing.contains_key(&path) {
+                let kind = text(&device, "type");
+                let reason = format!("audit devices are not copied; enable one of type {kind} in the target");
+                self.report(&format!("sys/audit/{path}"), reason);
+            }
+        }
+        Ok(())
+    }
+
+    /// Reports entities that are disabled or have policies. Every client that has logged in has one.
+    async fn report_entities(&self) -> Result<(), RequestError> {
+        for name in self.source.list("identity/entity/name/").await? {
+            let path = format!("identity/entity/name/{name}");
+            let entity = Value::from(self.source.read(&path).await?.unwrap_or_default());
+            if entity["disabled"] == true {
+                let aliases = entity["aliases"].as_array().into_iter().flatten();
+                // The name of an AppRole alias is the role ID, which can be the only credential.
+                let alias = |alias: &Value| match text(alias, "mount_type") {
+                    "approle" => format!(
+                        "role {} at {}",
+                        text(&alias["metadata"], "role_name"),
+                        text(alias, "mount_path")
+                    ),
+                    _ => format!("{} at {}", text(alias, "name"), text(alias, "mount_path")),
+                };
+                let aliases = aliases.map(alias).collect::<Vec<_>>().join(", ");
+                let reason = "this entity is disabled, but identities are not copied";
+                self.report(&path, format!("{reason}; remove its logins from both servers ({aliases})"));
+            } else if !is_default(&entity["policies"]) {
+                self.report(&path, NO_IDENTITIES);
+            }
+        }
+        Ok(())
+    }
+
+    async fn compare_settings(&self, path: &str) -> Result<(), RequestError> {
+        let read = async |api: &Api| {
+            let mut fields = api.read(path).await?;
+            let exempt = fields.as_mut().and_then(|fields| fields.get_mut("rate_limit_exempt_paths"));
+            if let Some(Value::Array(paths)) = exempt {
+                paths.retain(|path| OWN_EXEMPT_PATHS.iter().all(|own| path != own));
+            }
+            Ok::<_, RequestError>(fields)
+        };
+        // A child namespace does not have these paths.
+        let Some(source) = read(&self.source).await? else { return Ok(()) };
+        let differing = differences(&source, &read(&self.target).await?.unwrap_or_default());
+        if !differing.is_empty() {
+            self.report(path, format!("{}; write these settings to the target", has_other(&differing)));
+        }
+        Ok(())
+    }
+
+    /// Compares the lifetimes of the configuration files. A mount that cannot be tuned shows them.
+    async fn compare_lease_limits(&self) -> Result<(), RequestError> {
+        let read = async |api: &Api| api.read("sys/mounts/cubbyhole/tune").await.map(Value::from);
+        let (source, target) = (read(&self.source).await?, read(&self.target).await?);
+        for name in ["default_lease_ttl", "max_lease_ttl"] {
+            if source[name] != target[name] {
+                let reason =
+                    format!("set {name} = \"{}s\" in the configuration file of the target", source[name]);
+                self.report(CONFIGURATION, reason);
+            }
+        }
+        Ok(())
+    }
+
+    /// Reports restrictions in the configuration file of the source, unless the target shows them.
+    async fn report_configuration(&self) -> Result<(), RequestError> {
+        let Some(source) = self.source.read(CONFIGURATION).await? else { return Ok(()) };
+        let shown = restrictions(self.target.read(CONFIGURATION).await?.unwrap_or_default());
+        for name in restrictions(source).into_iter().filter(|name| !shown.contains(name)) {
+            let remedy = "check by hand that the configuration file of the target has it";
+            self.report(CONFIGURATION, format!("the source is configured with {name}; {remedy}"));
+        }
+        Ok(())
+    }
+}
+
+/// Returns the names of the settings in a configuration that restrict clients.
+fn restrictions(configuration: Fields) -> Vec<&'static str> {
+    let configuration = Value::from(configuration);
+    let mut names = Vec::new();
+    if !is_default(&configuration["user_lockout_configs"]) {
+        names.push("user_lockout");
+    }
+    for listener in configuration["listeners"].as_array().into_iter().flatten() {
+        let config = &listener["config"];
+        let is_set =
+            |name: &&str| !is_default(&config[*name]) && config[*name] != "false" && config[*name] != "0";
+        names.extend(
+            ["tls_require_and_verify_client_cert", "x_forwarded_for_authorized_addrs"]
+                .into_iter()
+                .filter(is_set),
+        );
+        for (name, value) in [("tls_min_version", "tls13"), ("proxy_protocol_behavior", "deny_unauthorized")]
+        {
+            names.extend((config[name] == value).then_some(name));
+        }
+    }
+    names
+}
