@@ -6,8 +6,8 @@ metadata:
   name: keystead
   namespace: keystead
   labels:
-    app.kubernetes.io/name: keystead
     app.kubernetes.io/instance: keystead
+    app.kubernetes.io/name: keystead
     component: server
 spec:
   podSelector:
@@ -35,8 +35,8 @@ metadata:
   name: keystead
   namespace: keystead
   labels:
-    app.kubernetes.io/name: keystead
     app.kubernetes.io/instance: keystead
+    app.kubernetes.io/name: keystead
     component: server
 spec:
   maxUnavailable: 1
@@ -54,8 +54,8 @@ metadata:
   name: keystead
   namespace: keystead
   labels:
-    app.kubernetes.io/name: keystead
     app.kubernetes.io/instance: keystead
+    app.kubernetes.io/name: keystead
     component: server
 ---
 # Source: keystead/templates/configmap.yaml
@@ -65,8 +65,8 @@ metadata:
   name: keystead-config
   namespace: keystead
   labels:
-    app.kubernetes.io/name: keystead
     app.kubernetes.io/instance: keystead
+    app.kubernetes.io/name: keystead
     component: server
 data:
   config.hcl: |
@@ -101,8 +101,8 @@ metadata:
   name: keystead-pod-labels
   namespace: keystead
   labels:
-    app.kubernetes.io/name: keystead
     app.kubernetes.io/instance: keystead
+    app.kubernetes.io/name: keystead
     component: server
 rules:
   - apiGroups: [""]
@@ -120,8 +120,8 @@ metadata:
   name: keystead-pod-labels
   namespace: keystead
   labels:
-    app.kubernetes.io/name: keystead
     app.kubernetes.io/instance: keystead
+    app.kubernetes.io/name: keystead
     component: server
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: keystead-pod-labels }
 subjects:
@@ -136,8 +136,8 @@ metadata:
   name: keystead-internal
   namespace: keystead
   labels:
-    app.kubernetes.io/name: keystead
     app.kubernetes.io/instance: keystead
+    app.kubernetes.io/name: keystead
     component: server
     keystead-internal: "true"
 spec:
@@ -159,17 +159,19 @@ metadata:
   name: keystead
   namespace: keystead
   labels:
-    app.kubernetes.io/name: keystead
     app.kubernetes.io/instance: keystead
+    app.kubernetes.io/name: keystead
     component: server
 spec:
   type: ClusterIP
   selector:
-    app.kubernetes.io/name: keystead
     app.kubernetes.io/instance: keystead
+    app.kubernetes.io/name: keystead
     component: server
   ports:
-    - { name: api, port: 8200 }
+    - name: api
+      port: 8200
+      targetPort: 8200
 ---
 # Source: keystead/templates/services.yaml
 apiVersion: v1
@@ -178,17 +180,20 @@ metadata:
   name: keystead-active
   namespace: keystead
   labels:
-    app.kubernetes.io/name: keystead
     app.kubernetes.io/instance: keystead
+    app.kubernetes.io/name: keystead
     component: server
 spec:
+  type: ClusterIP
   selector:
-    app.kubernetes.io/name: keystead
     app.kubernetes.io/instance: keystead
+    app.kubernetes.io/name: keystead
     component: server
     vault-active: "true"
   ports:
-    - { name: api, port: 8200 }
+    - name: api
+      port: 8200
+      targetPort: 8200
 ---
 # Source: keystead/templates/services.yaml
 apiVersion: v1
@@ -197,17 +202,20 @@ metadata:
   name: keystead-standby
   namespace: keystead
   labels:
-    app.kubernetes.io/name: keystead
     app.kubernetes.io/instance: keystead
+    app.kubernetes.io/name: keystead
     component: server
 spec:
+  type: ClusterIP
   selector:
-    app.kubernetes.io/name: keystead
     app.kubernetes.io/instance: keystead
+    app.kubernetes.io/name: keystead
     component: server
     vault-active: "false"
   ports:
-    - { name: api, port: 8200 }
+    - name: api
+      port: 8200
+      targetPort: 8200
 
 ---
 # Source: keystead/templates/statefulset.yaml
@@ -217,15 +225,17 @@ metadata:
   name: keystead
   namespace: keystead
   labels:
-    app.kubernetes.io/name: keystead
     app.kubernetes.io/instance: keystead
+    app.kubernetes.io/name: keystead
     component: server
 spec:
   serviceName: keystead-internal
   replicas: 3
-  # All pods start at once, because a pod is not ready before it is unsealed. An update restarts one
-  # pod at a time, each when the one before is ready.
+  # All pods start at once, because a pod is not ready before it is unsealed. A rolling update restarts
+  # one pod at a time, each when the one before is ready.
   podManagementPolicy: Parallel
+  updateStrategy:
+    type: RollingUpdate
   minReadySeconds: 10
   selector:
     matchLabels:
@@ -235,11 +245,11 @@ spec:
   template:
     metadata:
       labels:
-        app.kubernetes.io/name: keystead
         app.kubernetes.io/instance: keystead
+        app.kubernetes.io/name: keystead
         component: server
       annotations:
-        checksum/config: bc8fd010af02d8dad37fd25104c381b236cf1cd2212ba1127bfc3c48aa68e073
+        checksum/config: 146fff09d8712756b25eefc067230a872121a22f84d8a5e23b95ad9c42393a5c
     spec:
       serviceAccountName: keystead
       affinity:
@@ -264,7 +274,7 @@ spec:
         - name: keystead
           image: keystead:0.1.0
           imagePullPolicy: IfNotPresent
-          args: [server, -config=/etc/keystead]
+          args: ["server","-config=/etc/keystead"]
           ports:
             - { name: api, containerPort: 8200 }
             - { name: cluster, containerPort: 8201 }
@@ -273,8 +283,11 @@ spec:
             readOnlyRootFilesystem: true
             capabilities: { drop: [ALL] }
           env:
-            - name: HOSTNAME
-              valueFrom: { fieldRef: { fieldPath: metadata.name } }
+            - { name: HOSTNAME, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
+            - { name: HOST_IP, valueFrom: { fieldRef: { fieldPath: status.hostIP } } }
+            - { name: POD_IP, valueFrom: { fieldRef: { fieldPath: status.podIP } } }
+            - { name: VAULT_K8S_NAMESPACE, valueFrom: { fieldRef: { fieldPath: metadata.namespace } } }
+            - { name: VAULT_K8S_POD_NAME, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
             - { name: "VAULT_ADDR", value: "https://127.0.0.1:8200" }
             - { name: "VAULT_API_ADDR", value: "https://$(HOSTNAME).keystead-internal.keystead.svc:8200" }
             - { name: "VAULT_CACERT", value: "/etc/keystead/ca.crt" }
@@ -283,16 +296,25 @@ spec:
             - { name: "VAULT_RAFT_PATH", value: "/var/lib/keystead" }
           # A server that reads its data after a crash does not answer yet.
           startupProbe:
-            httpGet: { path: /v1/sys/livez, port: api, scheme: HTTPS }
-            periodSeconds: 2
             failureThreshold: 1800
+            httpGet:
+              path: /v1/sys/livez
+              port: api
+              scheme: HTTPS
+            periodSeconds: 2
           # Succeeds on a sealed node, too: a restart would not unseal it.
           livenessProbe:
-            httpGet: { path: /v1/sys/livez, port: api, scheme: HTTPS }
-            timeoutSeconds: 5
             failureThreshold: 6
+            httpGet:
+              path: /v1/sys/livez
+              port: api
+              scheme: HTTPS
+            timeoutSeconds: 5
           readinessProbe:
-            httpGet: { path: /v1/sys/readyz, port: api, scheme: HTTPS }
+            httpGet:
+              path: /v1/sys/readyz
+              port: api
+              scheme: HTTPS
             periodSeconds: 2
             timeoutSeconds: 5
           # Until all machines know that the pod stops, they send new connections to it.
@@ -304,7 +326,7 @@ spec:
               memory: 1Gi
           volumeMounts:
             - { name: config, mountPath: /etc/keystead, readOnly: true }
-            - { name: tmp, mountPath: /tmp }
+            - { name: home, mountPath: /tmp }
             - { name: data, mountPath: /var/lib/keystead }
       volumes:
         - name: config
@@ -312,12 +334,13 @@ spec:
             defaultMode: 0440
             sources:
               - configMap: { name: keystead-config }
-              # Optional, because `server.volumes` can contain the certificate instead.
-              - secret: { name: keystead-tls, optional: true }
-        - name: tmp
+              # The pods wait for this Secret with their certificate. For HTTP, set global.tlsDisable to true.
+              - secret: { name: keystead-tls }
+        - name: home
           emptyDir: { medium: Memory, sizeLimit: 16Mi }
   volumeClaimTemplates:
-    - metadata: { name: data }
+    - metadata:
+        name: data
       spec:
         accessModes: [ReadWriteOnce]
         resources: { requests: { storage: 10Gi } }

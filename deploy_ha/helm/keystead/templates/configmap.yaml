@@ -1,9 +1,9 @@
+{{- with print (include "keystead.wrongNames" .) (include "keystead.wrongValues" .) }}
+{{- fail (print "These values cannot work:" .) }}
+{{- end }}
 apiVersion: v1
 kind: ConfigMap
-metadata:
-  name: {{ .Release.Name }}-config
-  namespace: {{ .Release.Namespace }}
-  labels: {{- include "keystead.labels" . | nindent 4 }}
+{{ include "keystead.metadata" (dict "root" . "suffix" "-config") }}
 data:
   config.hcl: |
-    {{- tpl .Values.server.ha.raft.config . | trim | nindent 4 }}
+    {{- (include "keystead.settings" . | fromYaml).config | nindent 4 }}

@@ -1,11 +1,12 @@
+{{- with .Values.server.ha.disruptionBudget }}
+{{- if .enabled }}
 # A drain of machines stops one pod at a time.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
-metadata:
-  name: {{ .Release.Name }}
-  namespace: {{ .Release.Namespace }}
-  labels: {{- include "keystead.labels" . | nindent 4 }}
+{{ include "keystead.metadata" (dict "root" $) }}
 spec:
-  maxUnavailable: 1
+  maxUnavailable: {{ kindIs "invalid" .maxUnavailable | ternary 1 .maxUnavailable }}
   selector:
-    matchLabels: {{- include "keystead.labels" . | nindent 6 }}
+    matchLabels: {{- include "keystead.labels" $ | nindent 6 }}
+{{- end }}
+{{- end }}

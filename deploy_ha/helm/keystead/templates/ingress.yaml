@@ -1,31 +1,41 @@
-{{- with .Values.server.ingress }}
+{{- /* Without the service for clients, the internal one is the backend. */}}
+{{- $service := print (include "keystead.fullname" .) (.Values.server.service.enabled | ternary "" "-internal") }}
+{{- with $ingress := .Values.server.ingress }}
 {{- if .enabled }}
 apiVersion: networking.k8s.io/v1
 kind: Ingress
-metadata:
-  name: {{ $.Release.Name }}
-  namespace: {{ $.Release.Namespace }}
-  labels: {{- include "keystead.labels" $ | nindent 4 }}
-  {{- with .annotations }}
-  annotations: {{- include "keystead.yaml" (list $ .) | nindent 4 }}
-  {{- end }}
+{{ include "keystead.metadata" (dict "root" $ "labels" .labels "annotations" .annotations) }}
 spec:
-  {{- with .ingressClassName }}
-  ingressClassName: {{ . }}
-  {{- end }}
-  {{- with .tls }}
-  tls: {{- toYaml . | nindent 4 }}
+  {{- with include "keystead.fields" (pick . "ingressClassName" "tls") }}
+  {{- nindent 2 . }}
   {{- end }}
   rules:
-    {{- range .hosts }}
-    - host: {{ .host | quote }}
+    {{- range required "server.ingress.hosts is empty. Add an entry with `host`." (.hosts | default nil) }}
+    - host: {{ .host | default "" | quote }}
       http:
         paths:
+          {{- with $ingress.extraPaths }}
+          {{- toYaml . | nindent 10 }}
+          {{- end }}
           {{- range .paths | default (list "/") }}
           - path: {{ . }}
-            pathType: Prefix
-            backend: { service: { name: {{ $.Release.Name }}, port: { name: api } } }
+            pathType: {{ $ingress.pathType }}
+            backend: { service: { name: {{ $service }}, port: { name: api } } }
           {{- end }}
     {{- end }}
+{{- end }}
+{{- end }}
+{{- with .Values.server.route }}
+{{- if .enabled }}
+---
+apiVersion: route.openshift.io/v1
+kind: Route
+{{ include "keystead.metadata" (dict "root" $ "labels" .labels "annotations" .annotations) }}
+spec:
+  {{- with include "keystead.fields" (pick . "host" "tls") }}
+  {{- nindent 2 . }}
+  {{- end }}
+  to: { kind: Service, name: {{ $service }} }
+  port: { targetPort: api }
 {{- end }}
 {{- end }}

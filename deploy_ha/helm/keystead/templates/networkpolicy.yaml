@@ -2,10 +2,7 @@
 {{- if .enabled }}
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
-metadata:
-  name: {{ $.Release.Name }}
-  namespace: {{ $.Release.Namespace }}
-  labels: {{- include "keystead.labels" $ | nindent 4 }}
+{{ include "keystead.metadata" (dict "root" $) }}
 spec:
   podSelector:
     matchLabels: {{- include "keystead.labels" $ | nindent 6 }}

@@ -1,34 +1,37 @@
-{{- if not .Values.server.serviceAccount.name }}
+{{- $account := .Values.server.serviceAccount }}
+{{- $name := include "keystead.serviceAccount" . }}
+{{- if $account.create }}
 apiVersion: v1
 kind: ServiceAccount
-metadata:
-  name: {{ .Release.Name }}
-  namespace: {{ .Release.Namespace }}
-  labels: {{- include "keystead.labels" . | nindent 4 }}
+{{ include "keystead.metadata" (dict "root" . "name" $name "labels" $account.extraLabels "annotations" $account.annotations) }}
+{{- if $account.createSecret }}
 ---
+apiVersion: v1
+kind: Secret
+type: kubernetes.io/service-account-token
+{{ include "keystead.metadata" (dict "root" . "name" $name "suffix" "-token" "annotations" (dict "kubernetes.io/service-account.name" $name)) }}
 {{- end }}
+{{- end }}
+{{- if $account.serviceDiscovery.enabled }}
+{{- $fullname := include "keystead.fullname" . }}
+---
 # With `service_registration "kubernetes"`, a node labels its pod with its state.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
-metadata:
-  name: {{ .Release.Name }}-pod-labels
-  namespace: {{ .Release.Namespace }}
-  labels: {{- include "keystead.labels" . | nindent 4 }}
+{{ include "keystead.metadata" (dict "root" . "suffix" "-pod-labels") }}
 rules:
   - apiGroups: [""]
     resources: [pods]
     resourceNames:
-      {{- range until (int .Values.server.ha.replicas) }}
-      - {{ $.Release.Name }}-{{ . }}
+      {{- range until (include "keystead.replicas" . | int) }}
+      - {{ $fullname }}-{{ . }}
       {{- end }}
     verbs: [patch]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
-metadata:
-  name: {{ .Release.Name }}-pod-labels
-  namespace: {{ .Release.Namespace }}
-  labels: {{- include "keystead.labels" . | nindent 4 }}
-roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ .Release.Name }}-pod-labels }
+{{ include "keystead.metadata" (dict "root" . "suffix" "-pod-labels") }}
+roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $fullname }}-pod-labels }
 subjects:
-  - { kind: ServiceAccount, name: {{ .Values.server.serviceAccount.name | default .Release.Name }} }
+  - { kind: ServiceAccount, name: {{ $name }} }
+{{- end }}

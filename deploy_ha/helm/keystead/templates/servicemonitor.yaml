@@ -1,15 +1,10 @@
+{{- $settings := include "keystead.settings" . | fromYaml }}
+{{- $selectors := dict "release" "prometheus" }}
+{{- if include "keystead.hasMonitor" . }}
 {{- with .Values.serverTelemetry.serviceMonitor }}
-{{- if .enabled }}
 apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor
-metadata:
-  name: {{ $.Release.Name }}
-  namespace: {{ $.Release.Namespace }}
-  labels:
-    {{- include "keystead.labels" $ | nindent 4 }}
-    {{- with .selectors }}
-    {{- toYaml . | nindent 4 }}
-    {{- end }}
+{{ include "keystead.metadata" (dict "root" $ "labels" (.selectors | default $selectors)) }}
 spec:
   jobLabel: app.kubernetes.io/name
   selector:
@@ -20,12 +15,33 @@ spec:
     - port: api
       path: /v1/sys/metrics
       params: { format: [prometheus] }
-      interval: {{ .interval }}
-      scheme: {{ include "keystead.scheme" $ }}
-      {{- if not $.Values.global.tlsDisable }}
-      tlsConfig:
-        serverName: {{ $.Release.Name }}.{{ $.Release.Namespace }}.svc
-        ca: { secret: { name: {{ $.Values.server.tlsSecret }}, key: ca.crt } }
+      scheme: {{ $settings.scheme }}
+      {{- with include "keystead.fields" (pick . "interval" "scrapeTimeout" "authorization" "tlsConfig") }}
+      {{- nindent 6 . }}
       {{- end }}
+      {{- if and (eq $settings.scheme "https") (not .tlsConfig) }}
+      tlsConfig:
+        {{- if $settings.usesSecret }}
+        serverName: {{ include "keystead.fullname" $ }}.{{ include "keystead.namespace" $ }}.svc
+        ca: { secret: { name: {{ $.Values.server.tlsSecret }}, key: ca.crt } }
+        {{- else if .authorization }}
+        {{- fail "Set serverTelemetry.serviceMonitor.tlsConfig, so that Prometheus sends its token only to this server." }}
+        {{- else }}
+        # The chart does not know the CA of this certificate. Prometheus sends no token.
+        insecureSkipVerify: true
+        {{- end }}
+      {{- end }}
+{{- end }}
+{{- end }}
+{{- with .Values.serverTelemetry.prometheusRules }}
+{{- if and .rules (or .enabled ($.Values.global.serverTelemetry).prometheusOperator) }}
+---
+apiVersion: monitoring.coreos.com/v1
+kind: PrometheusRule
+{{ include "keystead.metadata" (dict "root" $ "labels" (.selectors | default $selectors)) }}
+spec:
+  groups:
+    - name: {{ include "keystead.fullname" $ }}
+      rules: {{- toYaml .rules | nindent 8 }}
 {{- end }}
 {{- end }}
