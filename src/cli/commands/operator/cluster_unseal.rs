@@ -11,7 +11,7 @@ use crate::cli::session::Session;
 use crate::cli::{Invocation, Outcome};
 
 /// Exit code of the command if a member is still sealed.
-const STILL_SEALED: i32 = 2;
+pub const STILL_SEALED: i32 = 2;
 /// Maximum time to wait until the node is unsealed after the last share.
 /// Its nonce expires after the same time.
 const UNSEAL_TIMEOUT: Duration = Duration::from_secs(300);

@@ -1,5 +1,7 @@
 //! `operator unseal`.
 
+use std::io::ErrorKind;
+
 use serde_json::{Value, json};
 use zeroize::Zeroizing;
 
@@ -19,6 +21,8 @@ pub const FLAGS: &[Flag] = &[
     Flag::new("yes", Kind::Bool, "With -cluster, do not ask before unsealing the other members."),
 ];
 
+const NO_KEY: &str = "No key was entered.";
+
 pub fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
     if invocation.args.len() > 1 {
         invocation.expect_args(1)?;
@@ -34,7 +38,7 @@ pub fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
     if invocation.flags.bool("cluster") {
         return cluster_unseal::run(invocation, &session);
     }
-    let name = if invocation.args.is_empty() { key_name(&session) } else { "" };
+    let name = if invocation.args.is_empty() { key_name_of(&seal_status(&session)) } else { "" };
     // The exit code is 0 even if the node is still sealed, because the key was accepted.
     let status = enter(invocation, &session, name)?;
     let is_first = status.is_sealed() && status.progress().0 == 1;
@@ -48,11 +52,23 @@ pub fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
     Ok(code)
 }
 
-/// Asks the node which keys unseal it, and returns their name for the prompt.
-fn key_name(session: &Session) -> &'static str {
+/// Returns the seal status of the node, or null if the node does not answer.
+fn seal_status(session: &Session) -> Value {
     let status = session.preflight("sys/seal-status").ok();
-    let status = status.and_then(|response| serde_json::from_slice::<Value>(&response.body).ok());
-    key_name_of(&status.unwrap_or_default())
+    status.and_then(|response| serde_json::from_slice(&response.body).ok()).unwrap_or_default()
+}
+
+/// Tells a key holder who leaves the prompt how many keys the node has. Returns the exit code.
+fn leave(invocation: &mut Invocation<'_, '_>, session: &Session) -> i32 {
+    let status = seal_status(session);
+    let text = match (status["progress"].as_u64(), status["t"].as_u64()) {
+        (Some(entered @ 1..), Some(threshold)) => {
+            format!("{entered} of {threshold} keys entered. The next key holder runs this command.")
+        }
+        _ => NO_KEY.to_owned(),
+    };
+    invocation.ui.error_plain(&text);
+    cluster_unseal::STILL_SEALED
 }
 
 /// Returns the prompt's name for a key of this node: `Unseal Key` or `Break-Glass Key`.
@@ -68,7 +84,7 @@ pub fn enter(
     name: &str,
 ) -> Result<SealAndLeaderStatus, i32> {
     let status = retry_rejected_key(invocation, "Error unsealing", |invocation| {
-        let key = read_key(invocation, name)?;
+        let key = read_key_or_leave(invocation, name)?.ok_or_else(|| leave(invocation, session))?;
         let flags = &invocation.flags;
         let mut body = json!({"key": key.trim(), "reset": false, "migrate": flags.bool("migrate")});
         if flags.bool("cluster") {
@@ -97,18 +113,30 @@ fn with_leader(
 /// Reads a key share from the arguments or the prompt. `name` is its name at the prompt.
 /// As in Vault, `-` does not mean stdin.
 pub fn read_key(invocation: &mut Invocation<'_, '_>, name: &str) -> Result<Zeroizing<String>, i32> {
+    read_key_or_leave(invocation, name)?.ok_or_else(|| invocation.fail(NO_KEY))
+}
+
+/// Like [`read_key`], but returns `None` after Ctrl-C, an empty line or the end of the input.
+fn read_key_or_leave(
+    invocation: &mut Invocation<'_, '_>,
+    name: &str,
+) -> Result<Option<Zeroizing<String>>, i32> {
     if let Some(key) = invocation.args.first_mut() {
-        return Ok(Zeroizing::new(std::mem::take(key)));
+        return Ok(Some(Zeroizing::new(std::mem::take(key))));
     }
     if invocation.flags.bool("non-interactive") {
         return Err(invocation.fail("Cannot ask for the unseal key with -non-interactive set"));
     }
-    invocation.ui.ask_hidden(&format!("{name} (will be hidden): "), true).map_err(|error| {
-        let text = "An error occurred attempting to ask for the unseal key. The raw error message is shown below, but \
-                    usually this is because you attempted to pipe a value into the unseal command or you are \
-                    executing outside of a terminal (tty). You should run the unseal command from a terminal for \
-                    maximum security. If this is not an option, the unseal key can be provided as the first argument \
-                    to the unseal command. The raw error was:";
-        invocation.fail(&format!("{}\n\n{error}", wrap(text, 0)))
-    })
+    match invocation.ui.ask_hidden(&format!("{name} (will be hidden): "), true) {
+        Ok(key) => Ok(Some(key).filter(|key| !key.trim().is_empty())),
+        Err(error) if error.kind() == ErrorKind::Interrupted => Ok(None),
+        Err(error) => {
+            let text = "An error occurred attempting to ask for the unseal key. The raw error message is shown below, but \
+                        usually this is because you attempted to pipe a value into the unseal command or you are \
+                        executing outside of a terminal (tty). You should run the unseal command from a terminal for \
+                        maximum security. If this is not an option, the unseal key can be provided as the first argument \
+                        to the unseal command. The raw error was:";
+            Err(invocation.fail(&format!("{}\n\n{error}", wrap(text, 0))))
+        }
+    }
 }
