@@ -235,9 +235,11 @@ pub fn verify(invocation: &mut Invocation<'_, '_>) -> Outcome {
     facts.push(("Complete", "complete", true.into()));
     if !deep {
         let code = print(invocation, facts);
-        invocation
-            .ui
-            .warn("The snapshot is complete and undamaged. To prove that it is authentic, use -deep.");
+        let advice = match config.shamir() {
+            Some(_) => "To prove that it is authentic, use -deep.",
+            None => "Only the key of its seal opens it. If that key is lost, the snapshot is lost, too.",
+        };
+        invocation.ui.warn(&format!("The snapshot is complete and undamaged. {advice}"));
         return Ok(code);
     }
     let root = recover_root_key(invocation, &config)?;
