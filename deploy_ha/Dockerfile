@@ -1,4 +1,5 @@
 # Image with the server, glibc, libstdc++ for PKCS#11 modules, and CA certificates. It has no shell.
+# For scripts and Helm values that were written for Vault, it has the command `vault` and the directory /vault/audit.
 #
 #   docker build -t keystead -f deploy_ha/Dockerfile .
 #
@@ -24,10 +25,11 @@ RUN set -e; mkdir -p /image/etc /image/usr/bin /image/var/lib/dpkg/status.d; \
     tar -cPf /files.tar -T /files; \
     tar -xf /files.tar -C /image; \
     cp keystead /image/usr/bin/; \
+    ln -s keystead /image/usr/bin/vault; \
     echo 'keystead:x:100:1000::/tmp:/usr/sbin/nologin' >/image/etc/passwd; \
     echo 'keystead:x:1000:' >/image/etc/group; \
     install -d -m 1777 /image/tmp; \
-    install -d -m 700 -o 100 -g 1000 /image/var/lib/keystead
+    install -d -m 700 -o 100 -g 1000 /image/var/lib/keystead /image/vault/audit
 
 FROM scratch
 COPY --from=build /image /

@@ -27,6 +27,8 @@ mount --bind "$root" "$root"
 mount -t proc proc "$root/proc"
 mount --rbind /dev "$root/dev"
 [ "$(stat -c '%u:%g %a' "$root/var/lib/keystead")" = "100:1000 700" ]
+[ "$(stat -c '%u:%g %a' "$root/vault/audit")" = "100:1000 700" ]
+chroot --userspec=100:1000 "$root" /usr/bin/vault version | grep '^Vault v'
 mount -t tmpfs -o uid=100,gid=1000,mode=700 tmpfs "$root/var/lib/keystead"
 mount -t tmpfs tmpfs "$root/tmp"
 cat >"$root/etc/keystead/config.hcl" <<EOF
