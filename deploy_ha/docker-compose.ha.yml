@@ -15,7 +15,7 @@ services:
     security_opt: ["no-new-privileges:true"]
     # Keys must not get into swap space.
     ulimits:
-      memlock: -1
+      memlock: ${MEMLOCK:--1}
     environment:
       AWS_ACCESS_KEY_ID:
       AWS_SECRET_ACCESS_KEY:

@@ -1,4 +1,5 @@
 # Configuration of Prometheus for the cluster. ca.pem is tls/ca.pem of any server.
+# The port is that of METRICS_ADDRESS in .env.
 rule_files: [alerts.yml]
 alerting: { alertmanagers: [{ static_configs: [{ targets: [localhost:9093] }] }] }
 scrape_configs:
@@ -9,6 +10,6 @@ scrape_configs:
     tls_config: { ca_file: ca.pem }
     static_configs:
       - targets:
-          - vault-1.example.com:8200
-          - vault-2.example.com:8200
-          - vault-3.example.com:8200
+          - vault-1.example.com:8210
+          - vault-2.example.com:8210
+          - vault-3.example.com:8210

@@ -24,9 +24,16 @@ listener "tcp" {
   cluster_address = "0.0.0.0:8201"
   tls_cert_file   = "${TLS_DIR}/cert.pem"
   tls_key_file    = "${TLS_DIR}/key.pem"
+}
 
-  # Prometheus reads sys/metrics without a token.
+# Prometheus reads sys/metrics here without a token. The metrics contain the names of the mounts.
+listener "tcp" {
+  address       = "${METRICS_ADDRESS}"
+  tls_cert_file = "${TLS_DIR}/cert.pem"
+  tls_key_file  = "${TLS_DIR}/key.pem"
+
   telemetry {
+    metrics_only                   = true
     unauthenticated_metrics_access = true
   }
 }

@@ -62,7 +62,7 @@ if journalctl -u keystead | grep WARN; then exit 1; fi
 rm -r /var/lib/keystead/*
 cd /deploy_ha
 sed 's/^MODE=.*/MODE=systemd/; s/vault-1.example.com/localhost/' .env.example >.env
-for command in init-dirs gen-ca gen-cert prepare-config start vault-init vault-unseal; do ./setup-ha.sh $command; done
+for command in init-dirs gen-ca gen-cert prepare-config start 'vault-init -force' vault-unseal; do ./setup-ha.sh $command; done
 ./setup-ha.sh keystead audit enable file file_path=audit.log
 ./setup-ha.sh backup
 [ -s /var/lib/keystead/audit/audit.log ]
