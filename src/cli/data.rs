@@ -160,8 +160,8 @@ mod tests {
         );
         assert_eq!(parsed(&["-"], ""), Err("invalid key/value pair \"-\": EOF".to_owned()));
         assert_eq!(
-            parsed(&["a=@/nonexistent/x"], ""),
-            Err("invalid key/value pair \"a=@/nonexistent/x\": error reading file: open /nonexistent/x: \
+            parsed(&["a=@/proc/none/x"], ""),
+            Err("invalid key/value pair \"a=@/proc/none/x\": error reading file: open /proc/none/x: \
                  no such file or directory"
                 .to_owned())
         );

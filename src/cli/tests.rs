@@ -626,9 +626,9 @@ fn invalid_command_line_is_exit_code_1() {
         let outcome = run_line(&server, command);
         assert_eq!((outcome.code, outcome.out.as_str(), outcome.err.as_str()), (1, "", err), "{command}");
     }
-    let unreadable = run_line(&server, "read -address=https://127.0.0.1:1 -ca-cert=/nonexistent/ca.pem x");
+    let unreadable = run_line(&server, "read -address=https://127.0.0.1:1 -ca-cert=/proc/none/ca.pem x");
     assert_eq!(unreadable.code, 1);
-    assert!(unreadable.err.contains("/nonexistent/ca.pem"), "{}", unreadable.err);
+    assert!(unreadable.err.contains("/proc/none/ca.pem"), "{}", unreadable.err);
     assert!(server.requests().is_empty());
 }
 

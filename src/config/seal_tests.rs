@@ -154,9 +154,9 @@ fn pin_can_be_read_from_a_file_or_variable() {
     assert_eq!(pin(pkcs11(&seals(&both, &[("VAULT_HSM_PIN", "9")])[0])), "9");
     let env_file = [("KEYSTEAD_HSM_PIN_FILE", &*path.to_string())];
     assert_eq!(pin(pkcs11(&seals(&with("pin = \"1\""), &env_file)[0])), "1234");
-    let gone = seals(&with("pin_file = \"/nonexistent/pin\""), &[]);
+    let gone = seals(&with("pin_file = \"/proc/none/pin\""), &[]);
     let error = pkcs11(&gone[0]).pin.read().err().expect("no such file");
-    assert!(error.contains("/nonexistent/pin"), "{error}");
+    assert!(error.contains("/proc/none/pin"), "{error}");
 }
 
 const TWO: &str = r#"

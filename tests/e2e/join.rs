@@ -92,14 +92,14 @@ async fn init_succeeds_while_other_nodes_are_down() {
 
 #[tokio::test]
 async fn other_nodes_can_be_initialized_after_a_failed_init() {
-    let seal = "seal \"file\" {\n  path = \"/nonexistent/key\"\n}";
+    let seal = "seal \"file\" {\n  path = \"/proc/none/key\"\n}";
     let cluster =
         three_nodes().configure(move |at, config| config.lines.extend((at == 0).then(|| seal.to_owned())));
     let mut cluster = Box::pin(cluster.start()).await.unwrap();
     let body = json!({ "recovery_shares": 1, "recovery_threshold": 1 });
     let failed = cluster.at(0).call("PUT", "sys/init", Some(&body)).await.unwrap();
     assert_eq!(failed.status, 500, "{}", failed.text());
-    assert!(failed.errors().contains("/nonexistent/key"), "{}", failed.text());
+    assert!(failed.errors().contains("/proc/none/key"), "{}", failed.text());
     cluster.init(1).await.unwrap();
 }
 

@@ -72,7 +72,7 @@ fn typing_errors_get_a_suggestion() {
         assert_eq!(outcome.code, code, "{command}");
         assert!(outcome.err.ends_with(text), "{}", outcome.err);
     }
-    let unreachable = keystead(&Environment::default().with("HOME", "/nonexistent"), "", &["status"]);
+    let unreachable = keystead(&Environment::default().with("HOME", "/proc/none"), "", &["status"]);
     assert!(unreachable.err.contains("VAULT_ADDR is not set"), "{}", unreachable.err);
 }
 

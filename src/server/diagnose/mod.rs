@@ -299,7 +299,7 @@ mod tests {
         let parse = find(&report, "Parse Configuration");
         assert!(parse.status == Status::Fail && parse.message.contains("cluster_name"), "{parse:?}");
         assert!(!flat(&report).iter().any(|(name, _)| name == "Check Ports"));
-        let none = run(&[Path::new("/nonexistent/x.hcl").to_owned()], |_| None).await;
+        let none = run(&[Path::new("/proc/none/x.hcl").to_owned()], |_| None).await;
         assert_eq!(none.status, Status::Fail);
     }
 

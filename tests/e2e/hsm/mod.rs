@@ -190,9 +190,9 @@ async fn a_locked_token_gets_no_login_attempt() {
 #[tokio::test]
 async fn errors_distinguish_a_bad_module_from_a_missing_token() {
     let Some(fixture) = Fixture::new() else { return };
-    let missing = fixture.seal(|config| config.lib = "/nonexistent/module.so".into());
+    let missing = fixture.seal(|config| config.lib = "/proc/none/module.so".into());
     let error = missing.report().await.expect_err("no module");
-    assert!(needs_operator(&error).contains("/nonexistent/module.so"), "{error}");
+    assert!(needs_operator(&error).contains("/proc/none/module.so"), "{error}");
     let wrong = fixture.seal(|config| config.lib = libz());
     let error = wrong.report().await.expect_err("no PKCS#11 module");
     assert!(needs_operator(&error).contains("not a PKCS#11 module"), "{error}");
@@ -303,7 +303,7 @@ async fn errors_name_a_missing_module_configuration() {
     let waiting = fixture.seal(|_| ());
     let missing = fault(&waiting, &sealed).await;
     assert!(unavailable(&missing).contains("check its own configuration"), "{missing}");
-    fs::write(&conf, "directories.tokendir = /nonexistent/tokens\n").unwrap();
+    fs::write(&conf, "directories.tokendir = /proc/none/tokens\n").unwrap();
     let misled = fault(&waiting, &sealed).await;
     assert!(unavailable(&misled).contains("cannot initialize the module"), "{misled}");
     fs::rename(&aside, &conf).unwrap();

@@ -381,6 +381,6 @@ mod tests {
         let armoured =
             b"-----BEGIN PGP PUBLIC KEY BLOCK-----\nVersion: x\n\nmQE=\n-----END PGP PUBLIC KEY BLOCK-----\n";
         assert_eq!(pgp_key(&file("armoured", armoured)), Ok("mQE=".to_owned()));
-        assert!(pgp_key("/nonexistent").unwrap_err().starts_with("invalid value \"/nonexistent\""));
+        assert!(pgp_key("/proc/none").unwrap_err().starts_with("invalid value \"/proc/none\""));
     }
 }
