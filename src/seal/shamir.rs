@@ -1,10 +1,18 @@
-//! Shamir's secret sharing (Communications of the ACM 22, 1979) of 32 bytes, in constant time.
+//! Shamir's secret sharing (Communications of the ACM 22, 1979) of 32 bytes.
 //!
-//! Each byte of the secret is the value at 0 of a separate polynomial.
-//! The other coefficients are uniformly random, including zero: if the leading coefficient were
-//! never zero (RUSTSEC-2024-0398), somebody with one share less than the threshold could exclude
-//! values. With a threshold of 1, `y` is the secret itself.
+//! Each byte of the secret is the value at 0 of a separate polynomial. With a threshold of 1, `y`
+//! is the secret itself.
+//!
+//! The crate `sharks` splits. We use its fork `blahaj`, in which all coefficients are uniformly
+//! random (RUSTSEC-2024-0398). Its arithmetic uses tables, so splitting is not constant-time. That
+//! happens once for each set of shares. Combining happens at every unseal, so [`combine`] is our
+//! own, and constant-time.
 
+use std::convert::Infallible;
+
+use rand::rand_core::{TryCryptoRng, TryRng};
+use sharks::{Share, Sharks};
+use subtle::ConstantTimeEq as _;
 use zeroize::Zeroizing;
 
 use super::gf256::{invert, mul};
@@ -18,7 +26,7 @@ pub struct SharePoint {
     pub y: ShareBytes,
 }
 
-/// Why a number of shares or a threshold is invalid. The messages are Vault's.
+/// Why a secret was not split. The messages about invalid numbers are Vault's.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SplitError {
     /// The number of shares is 0.
@@ -30,6 +38,11 @@ pub enum SplitError {
     /// The threshold is larger than the number of shares.
     #[error("threshold cannot be larger than shares")]
     ThresholdAboveShares,
+    /// The new shares do not recover the secret, which means faulty hardware or a bug.
+    #[error(
+        "the new key shares do not recover the key, so they were discarded; check the memory of this machine"
+    )]
+    WrongShares,
 }
 
 /// Why shares cannot be combined. Too few shares are no error: they give a wrong secret.
@@ -52,7 +65,7 @@ pub enum CombineError {
 /// Splits `secret` into `shares` points with x = 1, 2, .... Any `threshold` of them recover it.
 ///
 /// # Errors
-/// [`SplitError`] if the parameters are invalid.
+/// [`SplitError`] if the parameters are invalid, or if [`combine`] does not confirm the points.
 pub fn split(secret: &[u8; 32], shares: u8, threshold: u8) -> Result<Vec<SharePoint>, SplitError> {
     match (shares, threshold) {
         (0, _) => return Err(SplitError::NoShares),
@@ -60,22 +73,56 @@ pub fn split(secret: &[u8; 32], shares: u8, threshold: u8) -> Result<Vec<SharePo
         _ if threshold > shares => return Err(SplitError::ThresholdAboveShares),
         _ => {}
     }
-    // 32 polynomials. The coefficients of one power are adjacent, the highest power first.
-    let mut coefficients = Zeroizing::new(vec![0; 32 * usize::from(threshold - 1)]);
-    fill_key(&mut coefficients);
-    let at = |x: u8| {
-        let y = ShareBytes::filled(|y| {
-            // Horner's rule. The secret is the coefficient of x^0.
-            for power in coefficients.chunks_exact(32).chain([&secret[..]]) {
-                for (y, coefficient) in y.iter_mut().zip(power) {
-                    *y = mul(*y, x) ^ coefficient;
-                }
-            }
-        });
-        SharePoint { x, y }
-    };
-    Ok((1..=shares).map(at).collect())
+    let points: Vec<_> = Sharks(threshold)
+        .dealer_rng(secret, &mut KeyRng)
+        .take(shares.into())
+        .map(|share| SharePoint::from(&share))
+        .collect();
+    match points.len() == usize::from(shares) && all_recover(&points, threshold, secret) {
+        true => Ok(points),
+        false => Err(SplitError::WrongShares),
+    }
 }
+
+/// Whether each of the points recovers `secret` together with `threshold - 1` others.
+fn all_recover(points: &[SharePoint], threshold: u8, secret: &[u8; 32]) -> bool {
+    let threshold = usize::from(threshold);
+    let mut groups = points.chunks_exact(threshold).chain(points.rchunks_exact(threshold).take(1));
+    groups.all(|group| combine(group).is_ok_and(|combined| combined[..].ct_eq(secret).into()))
+}
+
+impl From<&Share> for SharePoint {
+    fn from(share: &Share) -> Self {
+        let y = ShareBytes::filled(|y| y.iter_mut().zip(&share.y).for_each(|(to, from)| *to = from.0));
+        Self { x: share.x.0, y }
+    }
+}
+
+/// The source of new keys, in the type that `sharks` expects.
+///
+/// Unlike the crate's own generator, it keeps no state from which the coefficients could be found.
+struct KeyRng;
+
+impl TryRng for KeyRng {
+    type Error = Infallible;
+
+    fn try_next_u32(&mut self) -> Result<u32, Infallible> {
+        self.try_next_u64().map(|number| number as u32)
+    }
+
+    fn try_next_u64(&mut self) -> Result<u64, Infallible> {
+        let mut bytes = Zeroizing::new([0; 8]);
+        fill_key(&mut bytes[..]);
+        Ok(u64::from_le_bytes(*bytes))
+    }
+
+    fn try_fill_bytes(&mut self, bytes: &mut [u8]) -> Result<(), Infallible> {
+        fill_key(bytes);
+        Ok(())
+    }
+}
+
+impl TryCryptoRng for KeyRng {}
 
 /// Recovers the secret from `points`, and uses all of them.
 ///
@@ -116,7 +163,6 @@ fn weight_at_zero(x: u8, points: &[SharePoint]) -> u8 {
 mod tests {
     use super::*;
     use proptest::prelude::*;
-    use sharks::{Share, Sharks};
 
     fn copy(points: &[&SharePoint]) -> Vec<SharePoint> {
         points.iter().map(|point| SharePoint { x: point.x, y: point.y.duplicate() }).collect()
@@ -126,9 +172,14 @@ mod tests {
         Share::try_from(&[&[point.x], &point.y.expose()[..]].concat()[..]).unwrap()
     }
 
-    fn from_sharks(share: &Share) -> SharePoint {
-        let bytes = Vec::from(share);
-        SharePoint { x: bytes[0], y: ShareBytes::from_bytes(bytes[1..].try_into().unwrap()) }
+    #[test]
+    fn check_of_new_shares_notices_each_wrong_one() {
+        let secret: [u8; 32] = crate::secret::random_array();
+        for wrong in 0..5 {
+            let mut points = split(&secret, 5, 3).unwrap();
+            points[wrong].y = ShareBytes::random();
+            assert!(!all_recover(&points, 3, &secret), "share {wrong}");
+        }
     }
 
     #[test]
@@ -207,7 +258,7 @@ mod tests {
                 .dealer(&secret)
                 .skip(skip)
                 .take(usize::from(threshold))
-                .map(|share| from_sharks(&share))
+                .map(|share| SharePoint::from(&share))
                 .collect();
             prop_assert_eq!(*combine(&points).unwrap(), secret);
         }
