@@ -12,6 +12,8 @@
 //!   segments of 8 MiB stay below that size.
 //! - Damage is a panic. It is caught and becomes an error.
 //! - A failed write does not wake the threads that wait for it. [`FailureWatch`] does.
+//! - After a failed write sled writes nothing more. If the disk was full, the database is opened
+//!   again as soon as there is room.
 //! - The file of parameters is never synced, and the database does not open without it.
 //! - While sled opens a database, it syncs a new snapshot file, renames it, and overwrites segments
 //!   that only the old snapshot needs. It does not sync the rename. So a complete snapshot file is
@@ -19,9 +21,10 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io;
+use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
@@ -45,6 +48,8 @@ const CACHE_BYTES: u64 = 8 * 1024 * 1024;
 const TREE_PREFIX: &str = "segment-";
 /// The file with sled's parameters: their text and its CRC32.
 const PARAMETERS: &str = "conf";
+/// The file with which the engine tests whether a full disk has room again.
+const ROOM_TEST: &str = "room-test";
 /// How long sled's threads may keep the file after a database was closed in this process.
 const RELEASE_WAIT: Duration = Duration::from_secs(10);
 /// How soon the waiting threads learn of a failed write.
@@ -52,10 +57,19 @@ const FAILURE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The log engine that stores segments in the embedded database sled.
 pub(crate) struct SledEngine {
+    dir: PathBuf,
+    /// `None` if the database could not be opened again after a full disk.
+    segments: RwLock<Option<Segments>>,
+    /// Whether a write has found the disk full since the database was opened.
+    was_full: AtomicBool,
+    meter: Arc<SyncMeter>,
+}
+
+/// An open database and the trees of its segments.
+struct Segments {
     // Dropped before the database.
     trees: RwLock<BTreeMap<u64, sled::Tree>>,
     database: Database,
-    meter: Arc<SyncMeter>,
 }
 
 impl SledEngine {
@@ -64,6 +78,59 @@ impl SledEngine {
     /// # Errors
     /// [`StorageError::Damaged`] if sled cannot read it.
     pub fn open(dir: &Path) -> Result<Self, StorageError> {
+        let segments = RwLock::new(Some(Segments::open(dir)?));
+        Ok(Self { dir: dir.to_owned(), segments, was_full: AtomicBool::new(false), meter: Arc::default() })
+    }
+
+    /// Calls `work` with the open database.
+    fn with<T>(&self, work: impl FnOnce(&Segments) -> Result<T, StorageError>) -> Result<T, StorageError> {
+        match &*self.segments.read() {
+            Some(segments) => work(segments),
+            None => Err(files::write_error(&self.dir, io::ErrorKind::StorageFull.into())),
+        }
+    }
+
+    /// Calls `work`, which changes the database. It can be repeated after [`StorageError::Full`].
+    fn change(&self, work: impl FnOnce(&Segments) -> Result<(), StorageError>) -> Result<(), StorageError> {
+        if self.was_full.load(Ordering::Relaxed) {
+            self.meter.watched(|| self.reopen())?;
+        }
+        let result = self.with(work);
+        self.was_full.store(matches!(result, Err(StorageError::Full { .. })), Ordering::Relaxed);
+        result
+    }
+
+    /// Opens the database again if the disk has room. Until then, the old one serves reads.
+    fn reopen(&self) -> Result<(), StorageError> {
+        space::check_room_to_open(&self.dir)?;
+        // Free space proves nothing under a quota.
+        let path = self.dir.join(ROOM_TEST);
+        let written = File::create(&path).and_then(|mut file| file.write_all(&vec![0; CHUNK_BYTES]));
+        written.and(fs::remove_file(&path)).map_err(|e| files::write_error(&path, e))?;
+        let mut segments = self.segments.write();
+        if let Some(old) = &*segments {
+            // Only the old file handle knows if the kernel has dropped pages.
+            old.database.sync_file()?;
+        }
+        *segments = None;
+        *segments = Some(Segments::open(&self.dir)?);
+        tracing::info!(path = %self.dir.display(), "the disk has room again; the log was opened again");
+        Ok(())
+    }
+
+    /// Returns up to `length` bytes of a segment; `None` if it was removed.
+    fn read_up_to(&self, segment: u64, offset: u64, length: usize) -> Result<Option<Bytes>, StorageError> {
+        self.with(|segments| {
+            let trees = segments.trees.read();
+            let Some(tree) = trees.get(&segment) else { return Ok(None) };
+            let read = catch_damage(&self.dir, || segments.read_tree(tree, offset, length));
+            read.map(|bytes| Some(bytes.into()))
+        })
+    }
+}
+
+impl Segments {
+    fn open(dir: &Path) -> Result<Self, StorageError> {
         space::check_room_to_open(dir)?;
         let database = Database::open(dir)?;
         let trees = catch_damage(dir, || {
@@ -76,18 +143,39 @@ impl SledEngine {
             }
             Ok(trees)
         })?;
-        Ok(Self { trees: RwLock::new(trees), database, meter: Arc::default() })
+        Ok(Self { trees: RwLock::new(trees), database })
+    }
+
+    /// Returns the tree of a segment that was created or read before.
+    fn tree(&self, segment: u64) -> Result<sled::Tree, StorageError> {
+        let tree = self.trees.read().get(&segment).cloned();
+        tree.ok_or_else(|| StorageError::damaged(format!("segment {segment} of the log is missing")))
     }
 
     /// Writes bytes to a tree, which has `end` bytes, and syncs them.
+    ///
+    /// A repeated call replaces the chunks of the first one, because they have the same offsets.
     fn write(&self, tree: &sled::Tree, end: u64, bytes: &[u8]) -> Result<(), StorageError> {
-        // sled may write while a chunk is inserted.
-        self.meter.timed(|| {
-            for (offset, chunk) in (end..).step_by(CHUNK_BYTES).zip(bytes.chunks(CHUNK_BYTES)) {
-                tree.insert(offset.to_be_bytes(), chunk).map_err(|e| self.database.error("write", e))?;
+        for (offset, chunk) in (end..).step_by(CHUNK_BYTES).zip(bytes.chunks(CHUNK_BYTES)) {
+            tree.insert(offset.to_be_bytes(), chunk).map_err(|e| self.database.error("write", e))?;
+        }
+        self.database.sync()
+    }
+
+    /// Removes the bytes of a tree after `end`.
+    fn truncate(&self, tree: &sled::Tree, end: u64) -> Result<(), StorageError> {
+        let error = |e| self.database.error("truncate", e);
+        // From the end, so that an interrupted removal leaves no gap.
+        for chunk in tree.range(end.to_be_bytes()..).rev() {
+            tree.remove(chunk.map_err(error)?.0).map_err(error)?;
+        }
+        if let Some((key, value)) = tree.last().map_err(error)? {
+            let kept = parse_offset(&key).and_then(|offset| usize::try_from(end - offset).ok());
+            if let Some(kept) = kept.and_then(|kept| value.get(..kept)) {
+                tree.insert(key, kept).map_err(error)?;
             }
-            self.database.sync()
-        })
+        }
+        Ok(())
     }
 
     /// Returns the bytes of a tree from `offset` on, up to `length`, or up to the first gap.
@@ -123,11 +211,12 @@ impl LogEngine for SledEngine {
     }
 
     fn segments(&self) -> Vec<u64> {
-        self.trees.read().keys().copied().collect()
+        let segments = self.segments.read();
+        segments.as_ref().map(|segments| segments.trees.read().keys().copied().collect()).unwrap_or_default()
     }
 
     fn path(&self, _segment: u64) -> PathBuf {
-        self.database.path()
+        self.dir.join("db")
     }
 
     fn read_all(&self, segment: u64) -> Result<Bytes, StorageError> {
@@ -143,55 +232,47 @@ impl LogEngine for SledEngine {
     }
 
     fn resume(&self, segment: u64, end: u64, torn: bool) -> Result<(), StorageError> {
-        let trees = self.trees.read();
-        let tree = trees.get(&segment).expect("the segment was read before");
-        let error = |e| self.database.error("truncate", e);
-        if torn {
-            // From the end, so that an interrupted removal leaves no gap.
-            for chunk in tree.range(end.to_be_bytes()..).rev() {
-                tree.remove(chunk.map_err(error)?.0).map_err(error)?;
+        self.change(|segments| {
+            if torn {
+                segments.truncate(&segments.tree(segment)?, end)?;
             }
-            if let Some((key, value)) = tree.last().map_err(error)? {
-                let kept = parse_offset(&key).and_then(|offset| usize::try_from(end - offset).ok());
-                if let Some(kept) = kept.and_then(|kept| value.get(..kept)) {
-                    tree.insert(key, kept).map_err(error)?;
-                }
-            }
-        }
-        self.meter.timed(|| self.database.sync())
+            self.meter.timed(|| segments.database.sync())
+        })
     }
 
     fn create(&self, segment: u64, header: &[u8]) -> Result<(), StorageError> {
-        let tree = self.meter.watched(|| self.database.tree(segment))?;
-        self.write(&tree, 0, header)?;
-        self.trees.write().insert(segment, tree);
-        Ok(())
+        self.change(|segments| {
+            let tree = self.meter.watched(|| segments.database.tree(segment))?;
+            self.meter.timed(|| segments.write(&tree, 0, header))?;
+            segments.trees.write().insert(segment, tree);
+            Ok(())
+        })
     }
 
     fn append(&self, segment: u64, end: u64, bytes: &[u8]) -> Result<(), StorageError> {
-        let tree = self.trees.read().get(&segment).cloned().expect("the newest segment is open");
-        self.write(&tree, end, bytes)
+        self.change(|segments| {
+            let tree = segments.tree(segment)?;
+            // sled may write while a chunk is inserted.
+            self.meter.timed(|| segments.write(&tree, end, bytes))
+        })
     }
 
     fn remove_before(&self, segment: u64, _keep_spares: bool) -> Result<(), StorageError> {
-        // No reader uses a tree while it is dropped.
-        let mut trees = self.trees.write();
-        while let Some(oldest) = trees.first_entry().filter(|oldest| *oldest.key() < segment) {
-            let dropped = self.meter.watched(|| self.database.db().drop_tree(tree_name(*oldest.key())));
-            dropped.map_err(|e| self.database.error("remove a segment from", e))?;
-            oldest.remove();
+        let removed = self.change(|Segments { trees, database }| {
+            // No reader uses a tree while it is dropped.
+            let mut trees = trees.write();
+            while let Some(oldest) = trees.first_entry().filter(|oldest| *oldest.key() < segment) {
+                let dropped = self.meter.watched(|| database.db().drop_tree(tree_name(*oldest.key())));
+                dropped.map_err(|e| database.error("remove a segment from", e))?;
+                oldest.remove();
+            }
+            Ok(())
+        });
+        match removed {
+            // sled needs room even to remove a tree. The next purge tries again.
+            Err(StorageError::Full { .. }) => Ok(()),
+            other => other,
         }
-        Ok(())
-    }
-}
-
-impl SledEngine {
-    /// Returns up to `length` bytes of a segment; `None` if it was removed.
-    fn read_up_to(&self, segment: u64, offset: u64, length: usize) -> Result<Option<Bytes>, StorageError> {
-        let trees = self.trees.read();
-        let Some(tree) = trees.get(&segment) else { return Ok(None) };
-        let read = catch_damage(&self.database.dir, || self.read_tree(tree, offset, length));
-        read.map(|bytes| Some(bytes.into()))
     }
 }
 
@@ -255,21 +336,24 @@ impl Database {
 
     /// Brings everything that was written to the disk.
     fn sync(&self) -> Result<(), StorageError> {
-        let flushed = self.db().flush().map_err(|e| self.error("write", e));
-        let synced = flushed.and_then(|_| {
-            let synced = self.file.sync_data();
-            synced.map_err(|e| StorageError::io(format!("sync {}", self.path().display()), e))
-        });
-        if synced.is_err() {
-            fsync_failure::mark(self.dir.parent().unwrap_or(&self.dir));
+        match self.db().flush().map_err(|e| self.error("write", e)) {
+            Ok(_) => self.sync_file(),
+            Err(full @ StorageError::Full { .. }) => Err(full),
+            Err(error) => Err(self.failed_sync(error)),
         }
-        synced
     }
 
-    /// Converts an error of sled.
-    ///
-    /// After a failed write sled writes nothing more until it is opened again, so a full disk is no
-    /// [`StorageError::Full`], which would be repeated.
+    fn sync_file(&self) -> Result<(), StorageError> {
+        let synced = self.file.sync_data();
+        synced.map_err(|e| self.failed_sync(StorageError::io(format!("sync {}", self.path().display()), e)))
+    }
+
+    /// Records a failed sync for the next start, and returns its error.
+    fn failed_sync(&self, error: StorageError) -> StorageError {
+        fsync_failure::mark(self.dir.parent().unwrap_or(&self.dir));
+        error
+    }
+
     fn error(&self, step: &str, error: sled::Error) -> StorageError {
         sled_error(&self.dir, step, error)
     }
@@ -278,10 +362,7 @@ impl Database {
 fn sled_error(dir: &Path, step: &str, error: sled::Error) -> StorageError {
     let path = dir.join("db");
     match error {
-        sled::Error::Io(e) if files::is_full(&e) => {
-            let remedy = "free space on its file system and restart this node";
-            StorageError::io(format!("{step} {} ({remedy})", path.display()), e)
-        }
+        sled::Error::Io(e) if files::is_full(&e) => files::write_error(&path, e),
         sled::Error::Io(e) => StorageError::io(format!("{step} {}", path.display()), e),
         error => StorageError::damaged(format!("{}: {error}", path.display())),
     }
@@ -327,7 +408,8 @@ fn remove_leftovers(dir: &Path) -> io::Result<()> {
             && (entry.metadata()?.len() == 0
                 || name.ends_with(".generating") && !snapshot_is_complete(&entry.path())?);
         // sled writes missing parameters again, and ours are always the same.
-        if unfinished_snapshot || (name == PARAMETERS && !parameters_are_complete(&entry.path())?) {
+        let incomplete_parameters = name == PARAMETERS && !parameters_are_complete(&entry.path())?;
+        if unfinished_snapshot || incomplete_parameters || name == ROOM_TEST {
             tracing::warn!(file = %entry.path().display(), "removing an incomplete file of an interrupted run");
             fs::remove_file(entry.path())?;
         }

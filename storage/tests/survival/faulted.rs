@@ -45,6 +45,9 @@ pub const FAULTS: [&str; 7] =
 /// normal end writes nothing.
 pub const UNTOUCHED: [(&str, &str); 3] =
     [("vote", "names"), ("truncate", "names"), ("reopen", "short-write")];
+/// Combinations without effect on sled, which keeps all segments in one file.
+pub const UNTOUCHED_ON_SLED: [(&str, &str); 4] =
+    [("append", "names"), ("vote", "names"), ("purge", "names"), ("truncate", "names")];
 /// Number of accesses for which the disk is full.
 const FULL: u64 = 3;
 
@@ -149,12 +152,11 @@ impl Plan {
     }
 
     /// Checks that the log or the state acknowledges nothing after a failure, and names the
-    /// failure. A disk that was only full for a while must not stop anything, except a log on sled.
+    /// failure. A disk that was only full for a while must not stop anything.
     fn check_refusals(&self, script: &Script, before: usize, notes: &Notes) -> Result<(), String> {
         let failed = |why: &str| Err(format!("{why}: {:?} {:?} {:?}", notes.failed, notes.done, notes.other));
         if self.fault == "full" {
-            let waits = self.engine == LogEngineName::Segments
-                && matches!(self.step.as_str(), "append" | "vote" | "apply" | "purge" | "truncate");
+            let waits = matches!(self.step.as_str(), "append" | "vote" | "apply" | "purge" | "truncate");
             return match waits && !notes.failed.is_empty() {
                 true => failed("it did not wait for room"),
                 false => Ok(()),

@@ -14,7 +14,7 @@ mod reader;
 mod script;
 mod writer;
 
-use faulted::{FAULTS, Plan, STEPS, UNTOUCHED};
+use faulted::{FAULTS, Plan, STEPS, UNTOUCHED, UNTOUCHED_ON_SLED};
 use images::Run;
 use keystead_storage::LogEngineName;
 use processes::{Child, Role};
@@ -40,31 +40,31 @@ fn a_disk_fault_at_any_point_loses_nothing() {
         eprintln!("the fault had an effect: {}", Plan::parse(&text).run().expect("survives"));
         return;
     }
-    // At the end of an install there are two trees, and only one is valid.
-    let untouched = faults(LogEngineName::Segments, &STEPS, |step, fault| match (step, fault) {
+    assert_eq!(faults(LogEngineName::Segments), UNTOUCHED, "these faults had no effect");
+}
+
+#[test]
+fn a_disk_fault_loses_nothing_on_sled() {
+    assert_eq!(faults(LogEngineName::Sled), UNTOUCHED_ON_SLED, "these faults had no effect");
+}
+
+/// Number of points in a step at which the disk fails.
+fn points(step: &str, fault: &str) -> u64 {
+    match (step, fault) {
+        // At the end of an install there are two trees, and only one is valid.
         ("install", "failed-sync") => 25,
         ("apply", "full") => 12,
         // An append can create a segment of the log, in several steps.
         ("append", _) => 4,
         _ => 2,
-    });
-    assert_eq!(untouched, UNTOUCHED, "these faults had no effect");
-}
-
-#[test]
-fn a_disk_fault_loses_nothing_on_sled() {
-    faults(LogEngineName::Sled, &["append", "vote", "purge", "truncate", "reopen"], |_, _| 2);
+    }
 }
 
 /// Lets the disk fail at several points of each step. Returns the combinations without effect.
-fn faults(
-    engine: LogEngineName,
-    steps: &[&'static str],
-    points: impl Fn(&str, &str) -> u64,
-) -> Vec<(&'static str, &'static str)> {
+fn faults(engine: LogEngineName) -> Vec<(&'static str, &'static str)> {
     let (mut bad, mut untouched) = (Vec::new(), Vec::new());
     let mut struck = 0;
-    for (step, fault) in steps.iter().flat_map(|step| FAULTS.map(|fault| (*step, fault))) {
+    for (step, fault) in STEPS.iter().flat_map(|step| FAULTS.map(|fault| (*step, fault))) {
         for nth in 0..if long() { u64::MAX } else { points(step, fault) } {
             let plan = Plan { engine, step: step.into(), fault: fault.into(), nth, healed: nth % 2 == 1 };
             match plan.run() {
@@ -113,7 +113,7 @@ fn a_power_failure_at_any_point_loses_nothing() {
 
 #[test]
 fn a_power_failure_loses_nothing_on_sled() {
-    let (runs, images) = if long() { (20, 250) } else { (1, 60) };
+    let (runs, images) = if long() { (20, 250) } else { (2, 150) };
     power_failures(LogEngineName::Sled, runs, images);
 }
 
