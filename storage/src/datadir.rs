@@ -323,7 +323,7 @@ mod tests {
         let path = base.path().join("a").join("data");
         let _dir = DataDir::open(&path).expect("free");
         assert_eq!(fs::metadata(&path).expect("exists").permissions().mode() & 0o777, 0o700);
-        assert_eq!(fs::read(path.join("FORMAT")).expect("exists"), b"keystead-data 6\nlog-engine segments\n");
+        assert_eq!(fs::read(path.join("FORMAT")).expect("exists"), b"keystead-data 6\nlog-engine sled\n");
     }
 
     #[test]
@@ -340,12 +340,18 @@ mod tests {
     }
 
     #[test]
+    fn a_new_directory_has_its_log_on_sled() {
+        let base = tempfile::tempdir().expect("tempdir");
+        assert_eq!(DataDir::open(base.path()).expect("new").log_engine(), LogEngineName::Sled);
+    }
+
+    #[test]
     fn a_directory_keeps_its_log_engine() {
         let base = tempfile::tempdir().expect("tempdir");
         let open = |engine| DataDir::open_with(base.path(), engine).map(|dir| dir.log_engine());
-        assert_eq!(open(Some(LogEngineName::Sled)).expect("new"), LogEngineName::Sled);
-        assert_eq!(open(None).expect("any"), LogEngineName::Sled);
-        let error = open(Some(LogEngineName::Segments)).expect_err("another one").to_string();
+        assert_eq!(open(Some(LogEngineName::Segments)).expect("new"), LogEngineName::Segments);
+        assert_eq!(open(None).expect("any"), LogEngineName::Segments);
+        let error = open(Some(LogEngineName::Sled)).expect_err("another one").to_string();
         assert!(error.contains("raft rebuild") && error.contains("snapshot"), "{error}");
         fs::write(base.path().join("FORMAT"), "keystead-data 6\n").expect("write");
         assert_eq!(open(None).expect("written before there was a choice"), LogEngineName::Segments);

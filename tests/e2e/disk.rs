@@ -62,6 +62,11 @@ async fn cluster_on_small_disks(directory: &Path) -> Option<(Cluster, Vec<Disk>)
     Box::pin(build_on_small_disks(three_nodes(), directory)).await
 }
 
+/// As [`cluster_on_small_disks`], with segment files. The file of sled would take half of a disk.
+async fn cluster_with_room_for_snapshots(directory: &Path) -> Option<(Cluster, Vec<Disk>)> {
+    Box::pin(build_on_small_disks(crate::common::with_segment_files(three_nodes()), directory)).await
+}
+
 async fn build_on_small_disks(builder: Builder, directory: &Path) -> Option<(Cluster, Vec<Disk>)> {
     let mut disks = Vec::new();
     for at in 0..3 {
@@ -415,7 +420,7 @@ async fn snapshot(cluster: &Cluster, at: usize, args: &[&str]) -> keystead_chaos
 #[tokio::test]
 async fn snapshots_need_enough_free_disk_space() {
     let directory = tempfile::tempdir().unwrap();
-    let Some((cluster, disks)) = cluster_on_small_disks(directory.path()).await else { return };
+    let Some((cluster, disks)) = cluster_with_room_for_snapshots(directory.path()).await else { return };
     for n in 0..40 {
         let value = format!("{n}-{}", "x".repeat(400 << 10));
         cluster.at(0).put(&format!("large/{n}"), &json!({ "value": value })).await.unwrap();
@@ -478,7 +483,7 @@ async fn snapshots_need_enough_free_disk_space() {
 #[tokio::test]
 async fn a_follower_installs_a_snapshot_when_its_disk_has_space() {
     let directory = tempfile::tempdir().unwrap();
-    let Some((cluster, disks)) = cluster_on_small_disks(directory.path()).await else { return };
+    let Some((cluster, disks)) = cluster_with_room_for_snapshots(directory.path()).await else { return };
     let leader = cluster.leader().await.unwrap();
     let behind = cluster.others(leader)[0];
     cluster.at(behind).kill();

@@ -50,12 +50,12 @@ async fn random_kills_lose_no_acknowledged_write() {
 }
 
 #[tokio::test]
-async fn random_kills_lose_nothing_with_logs_on_sled() {
+async fn random_kills_lose_nothing_with_segment_files() {
     // The third node has the other engine.
-    let sled = |at: usize, config: &mut NodeConfig| {
-        config.storage_lines.extend((at < 2).then(|| "log_engine = \"sled\"".to_owned()));
+    let segments = |at: usize, config: &mut NodeConfig| {
+        config.storage_lines.extend((at < 2).then(|| "log_engine = \"segments\"".to_owned()));
     };
-    let cluster = Box::pin(three_nodes().configure(sled).ready()).await.unwrap();
+    let cluster = Box::pin(three_nodes().configure(segments).ready()).await.unwrap();
     Box::pin(kill_at_random(&cluster, kills() / 3)).await;
 }
 

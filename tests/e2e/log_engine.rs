@@ -3,7 +3,7 @@
 use crate::common::ready_cluster;
 use std::time::Duration;
 
-use keystead_chaos::{Cluster, cluster::JOIN_TIMEOUT};
+use keystead_chaos::{Cluster, cluster::JOIN_TIMEOUT, wait};
 use serde_json::json;
 
 const SHORT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -24,8 +24,15 @@ async fn a_node_changes_its_engine_by_a_rebuild() {
     let at = cluster.others(cluster.leader().await.unwrap())[0];
     let node = cluster.at(at);
     node.put("kept", &json!({ "n": 1 })).await.unwrap();
-    for (next, before) in [("sled", "segments"), ("segments", "sled")] {
+    for (next, before) in [("segments", "sled"), ("sled", "segments")] {
         assert_eq!(engine(&cluster, at).await, before);
+        // The order of the guide: check, stop, and only then edit.
+        wait::until("the node to be safe to stop", JOIN_TIMEOUT, || async {
+            let safe = cluster.cli(at).run(&["operator", "safe-to-stop"]).await.unwrap();
+            if safe.code == 0 { Ok(()) } else { Err(format!("{safe:?}")) }
+        })
+        .await
+        .unwrap();
         assert!(node.stop().await.unwrap().success());
         node.configure(|config| config.storage_lines = vec![format!("log_engine = \"{next}\"")]);
         let config = format!("-config={}", node.config_file().display());

@@ -177,7 +177,7 @@ fn acknowledged_storage_writes_survive_a_power_failure() {
 
 #[test]
 fn acknowledged_storage_writes_survive_a_power_failure_on_sled() {
-    cut_storage(LogEngineName::Sled, cuts().0 / 2);
+    cut_storage(LogEngineName::Sled, cuts().0);
 }
 
 fn cut_storage(engine: LogEngineName, cuts: u64) {

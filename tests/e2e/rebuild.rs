@@ -53,7 +53,8 @@ async fn wait_for_writes(load: &Load, more: usize) {
 
 #[tokio::test]
 async fn a_damaged_node_is_rebuilt_without_losing_writes() {
-    let cluster = ready_cluster().await;
+    let cluster =
+        Box::pin(crate::common::with_segment_files(crate::common::three_nodes()).ready()).await.unwrap();
     let damaged = cluster.others(cluster.leader().await.unwrap())[0];
     let name = cluster.at(damaged).name();
     let clients: Vec<_> = cluster.nodes().iter().map(|node| node.client()).collect();

@@ -335,7 +335,8 @@ async fn a_killed_recovery_is_completed_at_the_next_start() {
 
 #[tokio::test]
 async fn empty_or_damaged_directories_are_not_recovered() {
-    let cluster = ready_cluster().await;
+    let cluster =
+        Box::pin(crate::common::with_segment_files(crate::common::three_nodes()).ready()).await.unwrap();
     let leader = cluster.leader().await.unwrap();
     cluster.kill_together(&[0, 1, 2]).unwrap();
     let none = cluster.directory().join("none");

@@ -28,11 +28,7 @@ pub const COMMANDS: &[Command] = &[Command {
             "Start a development server with temporary data, initialized and unsealed.",
         ),
         Flag::new("dev-nodes", Kind::Int, "Number of nodes of the development cluster; 1 by default."),
-        Flag::new(
-            "dev-log-engine",
-            Kind::Text,
-            "Engine of the Raft log: segments or sled; segments by default.",
-        ),
+        Flag::new("dev-log-engine", Kind::Text, "Engine of the Raft log: sled or segments; sled by default."),
         Flag::new("dev-tls", Kind::Bool, "Use TLS with generated certificates."),
         Flag::new("dev-root-token-id", Kind::Text, "Initial root token (VAULT_DEV_ROOT_TOKEN_ID)."),
         Flag::new(

@@ -7,9 +7,9 @@ use std::str::FromStr;
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum LogEngineName {
     /// Segment files that are only appended to.
-    #[default]
     Segments,
     /// The embedded database sled.
+    #[default]
     Sled,
 }
 

@@ -18,7 +18,8 @@ fn entries(term: u64, range: std::ops::RangeInclusive<u64>, size: usize) -> Vec<
 }
 
 fn open(path: &Path) -> SegmentLog {
-    SegmentLog::open(&DataDir::open(path).expect("free")).expect("good")
+    SegmentLog::open(&DataDir::open_with(path, Some(crate::LogEngineName::Segments)).expect("free"))
+        .expect("good")
 }
 
 /// Runs one queued operation and waits for its result.

@@ -29,6 +29,11 @@ pub fn allow_rekey_without_token(builder: Builder) -> Builder {
     builder.configure(move |_, config| config.lines.push(line.to_owned()))
 }
 
+/// Stores the Raft log in segment files, for tests that change single bytes of it.
+pub fn with_segment_files(builder: Builder) -> Builder {
+    builder.configure(|_, config| config.storage_lines.push("log_engine = \"segments\"".to_owned()))
+}
+
 /// Starts three initialized and unsealed voters with kv v2 at `secret/`.
 pub async fn ready_cluster() -> Cluster {
     Box::pin(three_nodes().ready()).await.expect("a cluster with the default configuration starts")
