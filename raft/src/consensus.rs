@@ -141,7 +141,7 @@ pub enum ProposeError {
     /// Another node leads, or none. Nothing was proposed.
     #[error("this node is not the leader")]
     NotLeader,
-    /// Too many proposals are in flight. Nothing was proposed.
+    /// Too many proposals were in flight for several seconds. Nothing was proposed.
     #[error("too many writes in flight")]
     Overloaded,
     /// The entry is larger than `max_entry_size`.

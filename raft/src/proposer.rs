@@ -14,7 +14,7 @@ use openraft::{
     errors::ClientWriteError, impls::ProgressResponder, raft::ClientWriteResult,
     type_config::alias::CommittedLeaderIdOf,
 };
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit, mpsc};
 
 use crate::{
     application::Application,
@@ -34,6 +34,8 @@ pub const MAX_BYTES_IN_FLIGHT: usize = 16 << 20;
 /// Time for which a proposal waits at a new leader.
 /// openraft rejects proposals until a majority has acknowledged the leader.
 const NEW_LEADER_WAIT: Duration = Duration::from_millis(500);
+/// Time for which a proposal waits for room among those in flight.
+const ADMISSION_WAIT: Duration = Duration::from_secs(5);
 const RETRY_DELAY: Duration = Duration::from_millis(5);
 /// Time after which the outcome of a proposal counts as unknown.
 /// The caller then asks the next leader.
@@ -133,7 +135,7 @@ impl Proposer {
         if bytes > self.max_entry_size {
             return Err(ProposeError::TooLarge { bytes, max: self.max_entry_size });
         }
-        let _admitted = self.admit(bytes)?;
+        let _admitted = self.admit(bytes).await?;
         let deadline = tokio::time::Instant::now() + NEW_LEADER_WAIT;
         loop {
             match self.propose_once(Arc::clone(&body)).await? {
@@ -169,15 +171,15 @@ impl Proposer {
         }
     }
 
-    fn admit(&self, bytes: usize) -> Result<(OwnedSemaphorePermit, OwnedSemaphorePermit), ProposeError> {
-        let refused = |_| {
+    /// Waits for room among the proposals in flight.
+    async fn admit(&self, bytes: usize) -> Result<[SemaphorePermit<'_>; 2], ProposeError> {
+        let bytes = u32::try_from(bytes.min(MAX_BYTES_IN_FLIGHT)).unwrap_or(u32::MAX);
+        let permits =
+            async { Some([self.count.acquire().await.ok()?, self.bytes.acquire_many(bytes).await.ok()?]) };
+        tokio::time::timeout(ADMISSION_WAIT, permits).await.ok().flatten().ok_or_else(|| {
             metrics::counter!("keystead_raft_proposals_refused").increment(1);
             ProposeError::Overloaded
-        };
-        let count = self.count.clone().try_acquire_owned().map_err(refused)?;
-        let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
-        let bytes = self.bytes.clone().try_acquire_many_owned(bytes).map_err(refused)?;
-        Ok((count, bytes))
+        })
     }
 }
 
@@ -274,6 +276,21 @@ impl EntrySigner {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn a_proposal_waits_for_room() {
+        let proposer = Proposer {
+            queue: mpsc::channel(1).0,
+            count: Arc::new(Semaphore::new(MAX_IN_FLIGHT)),
+            bytes: Arc::new(Semaphore::new(MAX_BYTES_IN_FLIGHT)),
+            max_entry_size: MAX_BYTES_IN_FLIGHT,
+        };
+        let first = proposer.admit(MAX_BYTES_IN_FLIGHT).await.unwrap();
+        let mut second = std::pin::pin!(proposer.admit(1));
+        assert!(futures_util::poll!(&mut second).is_pending());
+        drop(first);
+        assert!(second.await.is_ok());
+    }
 
     #[test]
     fn sequence_restarts_in_each_term() {
