@@ -1,4 +1,8 @@
-//! Requests on the leader: lock, run, propose, and run again after a conflict.
+//! Requests on the leader: run, lock, propose.
+//!
+//! The first run of a request shows what it reads and writes. If no other request has locked those
+//! records, its transaction is proposed at once. Otherwise it waits for the locks and runs again.
+//! So no endpoint has to know which requests it could conflict with.
 
 use std::sync::Arc;
 
@@ -8,21 +12,18 @@ use super::{
     Core,
     authorization::{UncheckedCall, UseLimit},
     context::RequestContext,
-    key_locks::LockKey,
     pipeline::MAX_RERUNS,
-    route::{Access, Action, NodeFn, Route, TxnFn},
+    route::{Action, NodeFn, Route, TxnFn},
     single_flight::LeaderOutcome,
 };
 use crate::{
-    barrier::MountId,
-    engines::registry,
     logical::{
         error::ApiError,
         request::{Operation, Request},
-        response::Response,
+        response::{Response, ResponseBody},
     },
     state::{
-        preparation::Prepared,
+        blocking::blocking_if,
         transaction::{ListingPermit, Transaction, open_response},
     },
     token::Unsealed,
@@ -34,7 +35,7 @@ impl Core {
     /// If the same request is already in flight, waits for its outcome instead.
     ///
     /// # Cancel safety
-    /// The request runs in a task of its own, which holds its lock until the end.
+    /// The request runs in a task of its own, which holds its locks until the end.
     pub(super) async fn run_as_leader(
         self: &Arc<Self>,
         request: Arc<Request>,
@@ -92,25 +93,7 @@ impl Core {
             }
         };
         let call = UncheckedCall { core: self, request, context, route, unsealed: &unsealed };
-        let _lock = match self.lock_key(request, route, &unsealed, &*replica)? {
-            None => None,
-            Some(key) => match self.key_locks.try_acquire(&key) {
-                Some(lock) => Some(lock),
-                // Requests that will be refused write nothing. They must not queue up in front of
-                // others.
-                None if !is_allowed(&call, &*replica) => None,
-                None => Some(self.key_locks.acquire(key).await),
-            },
-        };
-        let mut prepared = None;
-        for _ in 0..=MAX_RERUNS {
-            if let Some(outcome) = attempt(&call, run, &*replica, &mut prepared).await? {
-                return Ok(outcome);
-            }
-            metrics::counter!("keystead_core_conflicts_total").increment(1);
-            self.clear_record_caches();
-        }
-        Err(ApiError::Busy("too many conflicting writes; try again".to_owned()))
+        run_transaction(&call, run, &*replica).await
     }
 
     /// Runs a request that changes the cluster and not the state.
@@ -129,79 +112,88 @@ impl Core {
             }
         })
     }
-
-    /// Returns the key that the request must lock.
-    ///
-    /// So requests that would conflict run one after another.
-    fn lock_key(
-        &self,
-        request: &Request,
-        route: &Route,
-        unsealed: &Unsealed,
-        replica: &dyn Consensus,
-    ) -> Result<Option<LockKey>, ApiError> {
-        if let Some(record) = route.lock {
-            return Ok(Some(LockKey { mount: MountId::VAULT, key: record.to_owned() }));
-        }
-        if !route.is_mounted() || route.access == Access::LoginOrToken {
-            return Ok(None);
-        }
-        let mut txn = Transaction::new(Arc::clone(&unsealed.barrier), replica.state(), 0);
-        let table = self.mounts.table(&unsealed.barrier, &mut txn)?;
-        let found = table.route(request.path.as_str());
-        Ok(found.and_then(|(mount, rest)| {
-            let key = registry::lock_key(mount, rest, request.operation)?;
-            Some(LockKey { mount: mount.id, key: key.to_owned() })
-        }))
-    }
 }
 
-/// Whether the token and its policies allow a request, as far as this node knows.
-///
-/// Nothing is audited and no use is counted: this only decides whether a request may wait for a
-/// lock before it is authorized.
-fn is_allowed(call: &UncheckedCall<'_>, replica: &dyn Consensus) -> bool {
-    let mut txn =
-        Transaction::new(Arc::clone(&call.unsealed.barrier), replica.state(), replica.cluster_time_ms());
-    call.authenticate(&mut txn).and_then(|caller| caller.authorize(call, &mut txn)).is_ok()
-}
-
-/// Runs a request once. Returns `None` if a record that it read was changed before the end.
-/// `prepared` is the result of its preparation, which the next attempt can use, too.
-async fn attempt(
+/// Runs a request in a transaction until it commits.
+async fn run_transaction(
     call: &UncheckedCall<'_>,
     handler: TxnFn,
     replica: &dyn Consensus,
-    prepared: &mut Option<Arc<Prepared>>,
-) -> Result<Option<LeaderOutcome>, ApiError> {
-    let UncheckedCall { request, context, unsealed, .. } = *call;
-    let run = |permit: Option<&ListingPermit>, prepared: &Option<Arc<Prepared>>| {
+) -> Result<LeaderOutcome, ApiError> {
+    let UncheckedCall { core, request, context, unsealed, .. } = *call;
+    let mut ticket = core.record_locks.ticket();
+    let (mut permit, mut prepared) = (None, None);
+    let mut conflicts = 0;
+    while conflicts <= MAX_RERUNS {
         let mut txn =
             Transaction::new(Arc::clone(&unsealed.barrier), replica.state(), replica.cluster_time_ms());
-        txn.set_listing_permit(permit);
+        txn.set_listing_permit(permit.as_ref());
         txn.set_prepared(prepared.clone())?;
-        let result = call.run(handler, UseLimit::Counted, &mut txn);
-        Ok::<_, ApiError>((txn, result))
-    };
-    let (mut txn, result) = loop {
-        let (mut txn, mut result) = run(None, prepared)?;
+        let result = blocking_if(request.operation == Operation::List, || {
+            call.run(handler, UseLimit::Counted, &mut txn)
+        });
         if txn.needs_listing_permit() {
-            let permit = ListingPermit::wait(&request.client_address).await?;
-            (txn, result) = run(Some(&permit), prepared)?;
+            ticket.release();
+            permit = Some(ListingPermit::wait(&request.client_address).await?);
+            continue;
         }
-        let Some(preparation) = txn.take_preparation() else { break (txn, result) };
-        // An audit device has recorded the request before any work is done for it.
+        if let Some(preparation) = txn.take_preparation() {
+            drop(txn);
+            // An audit device has recorded the request before any work is done for it.
+            context.audit.wait_written().await?;
+            // Slow work holds no locks, unless a write has already made its result useless once.
+            let based_on = preparation.records().filter(|_| prepared.is_some());
+            match ticket.try_lock(&core.record_locks.lock_set(based_on, [], [])) {
+                true => prepared = Some(Arc::new(preparation.run().await?)),
+                false => ticket.wait().await,
+            }
+            continue;
+        }
+        if result.is_err() {
+            txn.discard_writes();
+        }
+        // A request that changes nothing, such as a refused one, needs locks only after a conflict.
+        let locks = core.record_locks.lock_set(txn.read_records(), txn.read_folders(), txn.written_records());
+        let must_wait = needs_log_entry(request, &txn) && !ticket.try_lock(&locks);
         context.audit.wait_written().await?;
-        *prepared = Some(Arc::new(preparation.run().await?));
-    };
-    if result.is_err() {
-        txn.discard_writes();
+        if must_wait {
+            drop((txn, result));
+            metrics::counter!("keystead_core_lock_waits_total").increment(1);
+        } else if let Some(outcome) = commit(call, txn, result, replica).await? {
+            return Ok(outcome);
+        } else {
+            // The record changed before it was locked, or by background work, which takes no locks.
+            metrics::counter!("keystead_core_conflicts_total").increment(1);
+            conflicts += 1;
+            if conflicts > 1 {
+                core.clear_record_caches();
+            }
+            ticket.try_lock(&locks);
+        }
+        ticket.wait().await;
     }
-    context.audit.wait_written().await?;
-    // The response to a retried request goes through the log even if it changes nothing. An
-    // earlier attempt may still be on its way through the network. It has to find its response
-    // there, and must not run on a newer state.
-    if txn.write_count() > 0 || (request.retry && request.operation.writes()) {
+    tracing::error!(route = call.route.path, "a request kept conflicting although it held its locks");
+    Err(ApiError::Busy("too many conflicting writes; try again".to_owned()))
+}
+
+/// Whether a request has to go through the log.
+///
+/// The response to a retried write does, even if it changes nothing. An earlier attempt may still be
+/// on its way through the network. It has to find its response there, and must not run on a newer
+/// state.
+fn needs_log_entry(request: &Request, txn: &Transaction) -> bool {
+    txn.write_count() > 0 || (request.retry && request.operation.writes())
+}
+
+/// Commits the transaction of a request. `None` if a record that it read has changed.
+async fn commit(
+    call: &UncheckedCall<'_>,
+    mut txn: Transaction,
+    result: Result<ResponseBody, ApiError>,
+    replica: &dyn Consensus,
+) -> Result<Option<LeaderOutcome>, ApiError> {
+    let UncheckedCall { request, context, unsealed, .. } = *call;
+    if needs_log_entry(request, &txn) {
         if txn.write_count() > 0 {
             check_disk_space(request.operation, &txn, replica)?;
         }
@@ -291,22 +283,19 @@ mod tests {
     use std::time::Duration;
 
     use super::{
-        super::{
-            routes,
-            test_replica::{leader, request},
-        },
+        super::test_replica::{leader, request},
         *,
     };
-    use crate::secret::SecretString;
+    use crate::{barrier::MountId, secret::SecretString, state::transaction::record_key};
 
     #[tokio::test]
     async fn refused_request_waits_for_nothing() {
         let node = leader();
         let mut write = request(Operation::Update, "secret/data/a", r#"{"data":{}}"#);
-        let route = routes::find(&write.path, write.operation);
-        let (unsealed, replica) = node.core.open().unwrap();
-        let key = node.core.lock_key(&write, &route, &unsealed, &*replica).unwrap().unwrap();
-        let _held = node.core.key_locks.acquire(key).await;
+        let (unsealed, _) = node.core.open().unwrap();
+        let mounts = record_key(&unsealed.barrier, MountId::VAULT, &["mounts"]).unwrap();
+        let mut ticket = node.core.record_locks.ticket();
+        assert!(ticket.try_lock(&node.core.record_locks.lock_set([&mounts], [], [&mounts])));
         write.token = Some(SecretString::new("invalid".to_owned()));
         let refused = tokio::time::timeout(Duration::from_secs(10), node.core.handle(write)).await;
         assert!(refused.expect("it does not wait").result.is_err());

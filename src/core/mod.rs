@@ -24,7 +24,6 @@ mod health;
 mod host;
 mod in_flight;
 mod initial_records;
-mod key_locks;
 mod key_rotation;
 mod leader;
 mod leases;
@@ -35,6 +34,7 @@ mod openapi;
 pub mod pipeline;
 mod policies;
 mod quotas;
+mod record_locks;
 pub(crate) mod reencrypt;
 mod rekey;
 mod request_metrics;
@@ -88,8 +88,8 @@ use self::{
     cluster_settings::{ALLOW_LIST_PATH, CORS_PATH, CorsConfig},
     context::MAX_UPLOADS,
     in_flight::InFlightRequests,
-    key_locks::KeyLocks,
     node::Node,
+    record_locks::RecordLocks,
     reencrypt::Reencryption,
     request_metrics::RequestMetrics,
     single_flight::SingleFlight,
@@ -132,7 +132,7 @@ pub struct Core {
     request_metrics: RequestMetrics,
     in_flight: InFlightRequests,
     single_flight: SingleFlight,
-    key_locks: KeyLocks,
+    record_locks: RecordLocks,
     uploads: Arc<tokio::sync::Semaphore>,
 
     // Positions of the leader's background work.
@@ -167,7 +167,7 @@ impl Core {
             request_metrics: RequestMetrics::new(),
             in_flight: InFlightRequests::default(),
             single_flight: SingleFlight::default(),
-            key_locks: KeyLocks::default(),
+            record_locks: RecordLocks::default(),
             uploads: Arc::new(tokio::sync::Semaphore::new(MAX_UPLOADS)),
             lease_sweep: tokio::sync::Mutex::default(),
             recount: tokio::sync::Mutex::default(),

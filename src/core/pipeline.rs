@@ -290,6 +290,7 @@ impl Core {
     /// Runs `work` in a linearizable read. `work` may run more than once.
     ///
     /// It sees every write that was acknowledged before the request came in, at one point in time.
+    /// [`ApiError::LeaderOnly`] means that this node lags, or that the data keep changing.
     pub(super) async fn linearizable_read<T>(
         &self,
         request: &Request,
@@ -329,11 +330,10 @@ impl Core {
             if txn.reads_are_consistent()? && replica.confirm_read(&barrier) {
                 return result;
             }
+            // The leader can lock what the request reads. Listings take long, so they go there sooner.
             reruns += 1;
-            if reruns > MAX_RERUNS {
-                return Err(ApiError::Busy(
-                    "the requested data changed too often while it was read; try again".to_owned(),
-                ));
+            if reruns > if request.operation == Operation::List { 1 } else { MAX_RERUNS } {
+                return Err(ApiError::LeaderOnly);
             }
             self.clear_record_caches();
         }

@@ -149,10 +149,6 @@ pub struct Route {
     ///
     /// Vault decodes these bodies into Go structures.
     pub ignores_field_case: bool,
-    /// The record that all requests of the route change, so that the leader runs them one by one.
-    ///
-    /// Otherwise they would conflict.
-    pub lock: Option<&'static str>,
 }
 
 /// Creates an endpoint for the route table.
@@ -170,7 +166,6 @@ pub(super) const fn route(
         fields: &[],
         warns_of_unknown_fields: false,
         ignores_field_case: false,
-        lock: None,
     }
 }
 
@@ -196,14 +191,6 @@ impl Route {
     /// Matches field names without regard to case.
     pub(super) const fn ignoring_field_case(mut self) -> Self {
         self.ignores_field_case = true;
-        self
-    }
-
-    /// Makes the leader run requests that change this record one after another.
-    ///
-    /// See [`Route::lock`].
-    pub(super) const fn locking(mut self, record: &'static str) -> Self {
-        self.lock = Some(record);
         self
     }
 

@@ -37,8 +37,6 @@ use crate::{
 
 const AUTH: &str = "auth/";
 
-/// The lock of writes to the mount table.
-const MOUNT_TABLE: &str = "mounts";
 const MOUNT_FIELDS: FieldTypes = &[
     (
         FieldType::String,
@@ -69,25 +67,18 @@ const MOUNT_FIELDS: FieldTypes = &[
 pub(super) const ROUTES: &[Route] = &[
     route("sys/mounts", &[Read], Access::Token, Action::Read(list_engines)).only_fields(&[]),
     route("sys/mounts/*", &[Read], Access::Token, Action::Read(engine)).only_fields(&[]),
-    route("sys/mounts/*", &[Update, Delete], Access::Token, Action::Write(engine))
-        .fields(MOUNT_FIELDS)
-        .locking(MOUNT_TABLE),
+    route("sys/mounts/*", &[Update, Delete], Access::Token, Action::Write(engine)).fields(MOUNT_FIELDS),
     route("sys/auth", &[Read], Access::Token, Action::Read(list_auth_methods)).only_fields(&[]),
     route("sys/auth/*", &[Read], Access::Token, Action::Read(auth_method)).only_fields(&[]),
-    route("sys/auth/*", &[Update, Delete], Access::Sudo, Action::Write(auth_method))
-        .fields(MOUNT_FIELDS)
-        .locking(MOUNT_TABLE),
+    route("sys/auth/*", &[Update, Delete], Access::Sudo, Action::Write(auth_method)).fields(MOUNT_FIELDS),
     route("sys/removed-mounts", &[Read], Access::Sudo, Action::Read(removed_mounts)),
     route("sys/removed-mounts/restore", &[Update], Access::Sudo, Action::Write(removed_mounts))
-        .fields(&[(FieldType::String, &["mount", "to"])])
-        .locking(MOUNT_TABLE),
-    route("sys/removed-mounts/*", &[Delete], Access::Sudo, Action::Write(removed_mounts))
-        .locking(MOUNT_TABLE),
+        .fields(&[(FieldType::String, &["mount", "to"])]),
+    route("sys/removed-mounts/*", &[Delete], Access::Sudo, Action::Write(removed_mounts)),
     route("sys/locked-users", &[Read], Access::Token, Action::Read(locked_users)),
     route("sys/locked-users/*", &[Update], Access::Token, Action::Write(locked_users)),
     route("sys/remount", &[Update], Access::Sudo, Action::Write(|call, txn| remount(&call.fields(), txn)))
-        .only_fields(&[(FieldType::String, &["from", "to"])])
-        .locking(MOUNT_TABLE),
+        .only_fields(&[(FieldType::String, &["from", "to"])]),
     route(
         "sys/remount/status/*",
         &[Read],

@@ -87,13 +87,6 @@ pub trait Engine: Sync {
         None
     }
 
-    /// Returns the lock key of a write to `path`. Writes with the same key wait for each other.
-    ///
-    /// They would conflict otherwise.
-    fn lock_key<'p>(&self, path: &'p str) -> &'p str {
-        path
-    }
-
     /// Changes the option `version` of a KV mount.
     ///
     /// # Errors

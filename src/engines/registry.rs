@@ -54,15 +54,6 @@ pub fn is_login(mount: &MountEntry, path: &str, operation: Operation) -> bool {
     find_route(mount, path, operation).is_some_and(|route| route.is_login)
 }
 
-/// Returns the key of the lock that a write to `path` below a mount needs.
-///
-/// Writes with the same key wait for each other. `None` for requests that are prepared, because no
-/// lock is held during slow work.
-pub fn lock_key<'p>(mount: &MountEntry, path: &'p str, operation: Operation) -> Option<&'p str> {
-    let is_prepared = find_route(mount, path, operation).is_some_and(|route| route.prepare.is_some());
-    engine(mount).filter(|_| !is_prepared).map(|engine| engine.lock_key(path))
-}
-
 /// Returns the text of `path-help` for a mount.
 pub fn help(mount: &MountEntry) -> String {
     let Some(engine) = engine(mount) else {

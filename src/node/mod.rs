@@ -209,6 +209,8 @@ pub struct VaultNode {
     reloading: Mutex<()>,
     /// Runtime of this node's tasks, for threads of the storage.
     runtime: tokio::runtime::Handle,
+    /// Held during a change of the keyring, so that concurrent rotations do not conflict.
+    changing_keyring: tokio::sync::Mutex<()>,
     /// Held during a restore.
     restoring: tokio::sync::Mutex<()>,
     /// A snapshot that is restored on this empty node once its key shares are entered.
@@ -273,6 +275,7 @@ impl VaultNode {
             missed_root_rotation: Mutex::default(),
             reloading: Mutex::default(),
             runtime: tokio::runtime::Handle::current(),
+            changing_keyring: tokio::sync::Mutex::default(),
             restoring: tokio::sync::Mutex::default(),
             stored_snapshot: Mutex::default(),
             lifecycle: tokio::sync::Mutex::default(),

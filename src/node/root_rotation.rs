@@ -164,6 +164,7 @@ impl VaultNode {
     /// 503 if other changes kept interfering. 500 if it failed or the outcome is unknown.
     pub(super) async fn change_keyring(&self, change: KeyringChange) -> Result<(), ApiError> {
         let failed = |e: &dyn std::fmt::Display| ApiError::internal("rotating the keyring", e);
+        let _changing = self.changing_keyring.lock().await;
         for _ in 0..ATTEMPTS {
             let replica = self.replica().ok_or(ApiError::Sealed)?;
             let keys = self.keys.read().clone().ok_or(ApiError::Sealed)?;

@@ -15,24 +15,35 @@ use crate::{
     token::TokenRecord,
 };
 
-/// Path of the record with the policy epoch, a counter that every change of a policy increments.
-/// A request depends only on this record, however many policies there are.
+/// Path of the policy epoch, a record that every change of a policy writes.
+///
+/// While its version stays the same, cached ACLs are used without a look at their policies. No
+/// transaction depends on it, so a change of one policy does not disturb the users of others.
 pub const EPOCH_PATH: [&str; 1] = ["policy-epoch"];
 /// Maximum memory for each of the two caches in bytes.
 const MAX_BYTES: usize = 16 << 20;
 /// Estimated memory for a rule in bytes.
 const RULE_BYTES: usize = 500;
-/// Estimated memory for a name in bytes, in addition to its text.
-const NAME_BYTES: usize = 48;
+/// Estimated memory for a name and the key of its record in bytes, in addition to the text.
+const NAME_BYTES: usize = 160;
 
 /// The policies of a token, and its entity id, which can be part of templated paths.
 type AclKey = (Vec<String>, String);
+
+/// An ACL and the records that it was merged from.
+struct CachedAcl {
+    acl: Arc<Acl>,
+    /// Version of the policy epoch before the policies were read.
+    epoch: Version,
+    /// The records of the policies, with `None` for those that are not stored.
+    records: Vec<(RecordKey, Option<Version>)>,
+}
 
 /// Cache of parsed policies and of the ACLs that are merged from them.
 /// Each entry is valid for one version of its record.
 pub struct PolicyCache {
     epoch: RecordCache<u64>,
-    acls: Cache<AclKey, (Version, Arc<Acl>)>,
+    acls: Cache<AclKey, Arc<CachedAcl>>,
     policies: Cache<String, (Version, Arc<Policy>)>,
 }
 
@@ -47,7 +58,7 @@ impl Default for PolicyCache {
 }
 
 impl PolicyCache {
-    /// Returns the ACL of a token. The transaction fails if a policy changes before it commits.
+    /// Returns the ACL of a token. The transaction conflicts if one of its policies changes.
     ///
     /// # Errors
     /// [`ApiError`] if a policy cannot be read.
@@ -57,19 +68,33 @@ impl PolicyCache {
         barrier: &Barrier,
         txn: &mut Transaction,
     ) -> Result<Arc<Acl>, ApiError> {
-        // Compare the version of the record, not the epoch in it: after a restore, the same epoch
-        // can belong to other policies.
-        let (_, version) = self.epoch.versioned(barrier, txn)?;
+        let (_, epoch) = txn.without_dependency(|txn| self.epoch.versioned(barrier, txn))?;
         let key = (token.policies.clone(), token.entity_id.clone());
-        if let Some((known, acl)) = self.acls.get(&key)
-            && Some(known) == version
-        {
-            return Ok(acl);
+        if let Some(cached) = self.acls.get(&key).filter(|cached| Some(cached.epoch) == epoch) {
+            for (record, version) in &cached.records {
+                match version {
+                    Some(_) => txn.depend_on(record.clone(), *version),
+                    None => txn.depend_on_absence(record.clone(), cached.epoch),
+                }
+            }
+            return Ok(Arc::clone(&cached.acl));
         }
-        let acl = Self::merge(token, self.policies(token, txn)?);
-        if let Some(version) = version {
-            let names: usize = key.0.iter().chain([&key.1]).map(|name| name.len() + NAME_BYTES).sum();
-            self.acls.insert(key, (version, Arc::clone(&acl)), (acl.rules() + 1) * RULE_BYTES + names);
+        let (mut policies, mut records) = (Vec::new(), Vec::new());
+        for name in &token.policies {
+            if name == "root" {
+                policies.push(Arc::new(Policy { name: name.clone(), rules: Vec::new() }));
+                continue;
+            }
+            let record = record_key(barrier, MountId::VAULT, &["policy", name])?;
+            let version = txn.version(&record)?;
+            policies.extend(self.policy(name, version.filter(|_| !txn.has_written(&record)), txn)?);
+            records.push((record, version));
+        }
+        let acl = Self::merge(token, policies);
+        if let Some(epoch) = epoch.filter(|_| !records.iter().any(|(record, _)| txn.has_written(record))) {
+            let names: usize = key.0.iter().chain([&key.1]).map(|name| 2 * name.len() + NAME_BYTES).sum();
+            let cached = Arc::new(CachedAcl { acl: Arc::clone(&acl), epoch, records });
+            self.acls.insert(key, cached, (acl.rules() + 1) * RULE_BYTES + names);
         }
         Ok(acl)
     }
@@ -82,22 +107,13 @@ impl PolicyCache {
         Arc::new(Acl::new(&policies, resolve))
     }
 
-    /// Returns those policies of a token that exist.
-    fn policies(&self, token: &TokenRecord, txn: &mut Transaction) -> Result<Vec<Arc<Policy>>, ApiError> {
-        let mut policies = Vec::with_capacity(token.policies.len());
-        for name in &token.policies {
-            if name == "root" {
-                policies.push(Arc::new(Policy { name: name.clone(), rules: Vec::new() }));
-            } else {
-                policies.extend(self.policy(name, txn)?);
-            }
-        }
-        Ok(policies)
-    }
-
-    fn policy(&self, name: &str, txn: &mut Transaction) -> Result<Option<Arc<Policy>>, ApiError> {
-        let key = record_key(txn.barrier(), MountId::VAULT, &["policy", name])?;
-        let version = txn.version(&key)?.filter(|_| !txn.has_written(&key));
+    /// Returns a policy, from the cache if that has the committed `version` of its record.
+    fn policy(
+        &self,
+        name: &str,
+        version: Option<Version>,
+        txn: &mut Transaction,
+    ) -> Result<Option<Arc<Policy>>, ApiError> {
         if let Some((known, policy)) = self.policies.get(name)
             && Some(known) == version
         {

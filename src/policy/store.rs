@@ -118,7 +118,7 @@ fn write(name: &str, fields: &Fields<'_>, txn: &mut Transaction) -> Result<(), A
     let read = Policy::parse(name, &text).and_then(|policy| policy.check_new());
     read.map_err(|error| ApiError::invalid(error.to_string()))?;
     txn.put(MountId::VAULT, &["policy", name], kind::POLICY, codec::encode(&text)?)?;
-    increment_epoch(txn)
+    touch_epoch(txn)
 }
 
 fn delete(name: &str, txn: &mut Transaction) -> Result<(), ApiError> {
@@ -131,14 +131,14 @@ fn delete(name: &str, txn: &mut Transaction) -> Result<(), ApiError> {
     }
     if txn.get(MountId::VAULT, &["policy", name], kind::POLICY)?.is_some() {
         txn.delete(MountId::VAULT, &["policy", name])?;
-        increment_epoch(txn)?;
+        touch_epoch(txn)?;
     }
     Ok(())
 }
 
-/// Increments the policy epoch, which invalidates the caches of all nodes.
-fn increment_epoch(txn: &mut Transaction) -> Result<(), ApiError> {
-    let epoch = txn.get(MountId::VAULT, &EPOCH_PATH, kind::POLICY_EPOCH)?;
-    let epoch: u64 = epoch.map_or(Ok(0), |bytes| codec::decode(&bytes))?;
-    txn.put(MountId::VAULT, &EPOCH_PATH, kind::POLICY_EPOCH, codec::encode(&(epoch + 1))?)
+/// Gives the policy epoch a new version, which invalidates the caches of all nodes.
+///
+/// The record is not read, so that changes of different policies do not conflict.
+fn touch_epoch(txn: &mut Transaction) -> Result<(), ApiError> {
+    txn.put(MountId::VAULT, &EPOCH_PATH, kind::POLICY_EPOCH, codec::encode(&0_u64)?)
 }

@@ -6,7 +6,8 @@
 //!    its configuration and returns a [`Preparation`] instead of a response.
 //! 2. The leader awaits the preparation, without locks and for at most [`TIMEOUT`].
 //! 3. The second run gets the result with [`Transaction::prepared`]. It depends on the records that
-//!    the preparation was based on. If one of them has changed, the request is prepared again.
+//!    the preparation was based on. If one of them has changed, the request is prepared again,
+//!    this time with locks on these records.
 //!
 //! [`Transaction::prepared`]: super::transaction::Transaction::prepared
 
@@ -56,6 +57,11 @@ impl Preparation {
     ) -> Self {
         let client = client.to_owned();
         Self::new(async move { cpu_work::run(&client, work).await? })
+    }
+
+    /// Returns the keys of the records that the work is based on.
+    pub fn records(&self) -> impl Iterator<Item = &RecordKey> {
+        self.reads.iter().map(|(key, _)| key)
     }
 
     /// Does the slow work and returns its result. Fails after 45 seconds.

@@ -105,7 +105,7 @@ pub mod kind {
         BATCH_TOKEN = 25,
         /// ACL policy.
         POLICY = 26,
-        /// Number of policy changes.
+        /// Record that every change of a policy writes.
         POLICY_EPOCH = 27,
         /// Enabled audit devices.
         AUDIT = 31,
@@ -191,6 +191,8 @@ pub struct Transaction {
     start_index: u64,
     /// The records that were read, with their versions. `None` if there was no record.
     records: BTreeMap<RecordKey, Option<Version>>,
+    /// Whether a read may have seen a newer state than that at `start_index`.
+    may_have_read_newer: bool,
     /// The folders that were listed, with their versions. `None` if there was no folder.
     folders: BTreeMap<FolderKey, Option<Version>>,
     writes: BTreeMap<RecordKey, Pending>,
@@ -217,6 +219,7 @@ impl Transaction {
             now_ms,
             start_index,
             records: BTreeMap::new(),
+            may_have_read_newer: false,
             folders: BTreeMap::new(),
             writes: BTreeMap::new(),
             kept_writes: BTreeMap::new(),
@@ -343,8 +346,7 @@ impl Transaction {
             std::thread::sleep(std::time::Duration::from_millis(1));
         }
         let version = record.as_ref().map(|record| record.version);
-        // The first version counts: if a later read sees another one, validation fails.
-        self.records.entry(key.clone()).or_insert(version);
+        self.depend_on(key.clone(), version);
         let Some(record) = record else {
             return Ok(None);
         };
@@ -365,14 +367,46 @@ impl Transaction {
     pub fn version(&mut self, key: &RecordKey) -> Result<Option<Version>, ApiError> {
         let version =
             self.state.get(key).map_err(|error| storage_error(&error))?.map(|record| record.version);
-        self.records.entry(key.clone()).or_insert(version);
+        self.depend_on(key.clone(), version);
         Ok(version)
     }
 
     /// Makes the commit fail unless this record, which came from a cache, still has `version`.
     /// The cached version must be as new as the start of the transaction.
     pub fn depend_on(&mut self, key: RecordKey, version: Option<Version>) {
+        self.may_have_read_newer |= version.is_none_or(|version| version.index > self.start_index);
+        // The first version counts: if a later read sees another one, validation fails.
         self.records.entry(key).or_insert(version);
+    }
+
+    /// Makes the commit fail if this record exists by then.
+    /// A cache knows that the record has been absent from the write with version `since` until now.
+    pub fn depend_on_absence(&mut self, key: RecordKey, since: Version) {
+        self.may_have_read_newer |= since.index > self.start_index;
+        self.records.entry(key).or_insert(None);
+    }
+
+    /// Runs `read`. The commit does not depend on the records that it reads.
+    pub fn without_dependency<T>(&mut self, read: impl FnOnce(&mut Self) -> T) -> T {
+        let before = std::mem::take(&mut self.records);
+        let result = read(self);
+        self.records = before;
+        result
+    }
+
+    /// Returns the keys of the records on which the commit depends.
+    pub fn read_records(&self) -> impl Iterator<Item = &RecordKey> {
+        self.records.keys()
+    }
+
+    /// Returns the keys of the folders on which the commit depends.
+    pub fn read_folders(&self) -> impl Iterator<Item = &FolderKey> {
+        self.folders.keys()
+    }
+
+    /// Returns the keys of the records that the transaction will write or delete.
+    pub fn written_records(&self) -> impl Iterator<Item = &RecordKey> {
+        self.writes.keys()
     }
 
     /// Lists the names in a folder, sorted.
@@ -541,9 +575,7 @@ impl Transaction {
     /// These are read again under the apply lock.
     pub fn reads_are_consistent(&self) -> Result<bool, ApiError> {
         self.count_reads();
-        let old =
-            |version: &Option<Version>| version.is_some_and(|version| version.index <= self.start_index);
-        if self.folders.is_empty() && self.records.values().all(old) {
+        if self.folders.is_empty() && !self.may_have_read_newer {
             return Ok(true);
         }
         self.reads_are_current()

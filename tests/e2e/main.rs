@@ -15,6 +15,7 @@ mod cli;
 mod cluster;
 mod cluster_unseal;
 mod compat;
+mod concurrency;
 mod damage;
 mod dev;
 mod disk;

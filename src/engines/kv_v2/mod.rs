@@ -99,11 +99,6 @@ impl Engine for KvV2 {
         }
     }
 
-    fn lock_key<'p>(&self, path: &'p str) -> &'p str {
-        // `data/a`, `delete/a` and `metadata/a` all change the metadata of `a`.
-        path.split_once('/').map_or(path, |(_, key)| key)
-    }
-
     fn change_version(&self, _mount: &mut MountEntry, version: &str, _now_ms: u64) -> Result<(), ApiError> {
         match version {
             "2" => Ok(()),
