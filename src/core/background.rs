@@ -17,7 +17,7 @@ use crate::{
         response::{Response, ResponseBody},
     },
     quota::Recount,
-    state::transaction::Transaction,
+    state::{blocking::blocking_if, transaction::Transaction},
 };
 
 /// The result of a step of background work: whether there may be more to do.
@@ -37,10 +37,8 @@ impl Core {
     /// # Errors
     /// If the node is sealed, does not lead or cannot write. A later step does the work.
     pub async fn background_step(&self) -> Result<Progress, ApiError> {
-        if self.garbage_collection_step().await? == Progress::More {
-            return Ok(Progress::More);
-        }
-        if self.lease_step().await? == Progress::More {
+        // Clients can produce both kinds of garbage without end, so neither waits for the other.
+        if [self.garbage_collection_step().await?, self.lease_step().await?].contains(&Progress::More) {
             return Ok(Progress::More);
         }
         if self.recount_step().await? == Progress::More {
@@ -66,7 +64,7 @@ impl Core {
         let state = replica.state();
         let begin =
             || Transaction::new(Arc::clone(&unsealed.barrier), Arc::clone(&state), replica.cluster_time_ms());
-        let (txns, found) = sweep.next(&unsealed, &*state, begin, registry::expire)?;
+        let (txns, found) = blocking_if(true, || sweep.next(&unsealed, &*state, begin, registry::expire))?;
         if txns.is_empty() {
             return Ok(if found { Progress::More } else { Progress::Done });
         }

@@ -509,6 +509,47 @@ async fn concurrent_writes_to_one_key_do_not_conflict() {
     assert_eq!(meta["current_version"].to_string(), "50");
 }
 
+#[tokio::test]
+async fn write_conflicts_only_with_policies_of_its_token() {
+    let node = leader();
+    let policy = r#"path "secret/*" { capabilities = ["create", "update"] }"#;
+    let root = super::token_tests::root(&node);
+    root.write("sys/policies/acl/own", serde_json::json!({ "policy": policy })).await.unwrap();
+    let client = super::token_tests::make(&root, serde_json::json!({ "policies": "own" })).await;
+    let barrier = &node.node.unsealed().unwrap().barrier;
+    let text = crate::logical::codec::encode(&policy.to_owned()).unwrap();
+    let epoch = crate::logical::codec::encode(&0_u64).unwrap();
+    // The policy `default` is not stored until this test writes it.
+    for (changed, proposals) in [("other", 1), ("own", 2), ("default", 2)] {
+        // The second write finds its ACL in the cache.
+        client.write("secret/data/a", serde_json::json!({ "data": {} })).await.unwrap();
+        node.replica.propose_faults.lock().push_back(Fault::Race(vec![
+            seal_record(barrier, MountId::VAULT, &["policy", changed], kind::POLICY, &text).unwrap(),
+            seal_record(barrier, MountId::VAULT, &crate::policy::EPOCH_PATH, kind::POLICY_EPOCH, &epoch)
+                .unwrap(),
+        ]));
+        node.replica.proposals.lock().clear();
+        client.write("secret/data/a", serde_json::json!({ "data": {} })).await.unwrap();
+        assert_eq!(node.replica.proposals.lock().len(), proposals, "{changed}");
+    }
+}
+
+#[tokio::test]
+async fn one_step_deletes_hundreds_of_overdue_tokens() {
+    let node = leader();
+    let root = super::token_tests::root(&node);
+    // The first step fixes the minute at which the expiry begins.
+    node.core.lease_step().await.unwrap();
+    for _ in 0..300 {
+        super::token_tests::make(&root, serde_json::json!({ "ttl": "1s" })).await;
+    }
+    node.replica.shared.advance(std::time::Duration::from_secs(181));
+    node.core.lease_step().await.unwrap();
+    let barrier = Arc::clone(&node.node.unsealed().unwrap().barrier);
+    let txn = Transaction::new(barrier, node.node.replica().unwrap().state(), 0);
+    assert_eq!(txn.count(MountId::VAULT, &["token"]), Ok(1), "only the root token is left");
+}
+
 /// Fails without the validation of reads.
 #[tokio::test]
 async fn read_is_repeated_if_records_change_meanwhile() {

@@ -216,13 +216,13 @@ async fn many_tokens_of_one_minute_are_all_deleted() {
 #[tokio::test]
 async fn next_leader_continues_the_lease_sweep() {
     let (leader, standby) = cluster();
-    for _ in 0..60 {
+    for _ in 0..500 {
         make(&root(&leader), json!({ "ttl": "30s" })).await;
     }
     leader.replica.shared.advance(Duration::from_secs(120));
     assert_eq!(leader.core.lease_step().await, Ok(Progress::More));
     let left = names(&leader, &["token"]).len();
-    assert!((2..61).contains(&left), "{left}");
+    assert!((2..501).contains(&left), "{left}");
     leader.replica.lead(false);
     standby.replica.lead(true);
     let before = standby.replica.proposals.lock().len();

@@ -27,7 +27,7 @@ pub const REVOCATIONS_PATH: [&str; 1] = ["revocations"];
 /// The path of the record with the first minute that is not completely processed.
 const PROGRESS_PATH: [&str; 1] = ["due-swept"];
 /// Maximum number of revoked prefixes whose leases are being deleted.
-const MAX_REVOCATIONS: usize = 64;
+const MAX_REVOCATIONS: usize = 1_024;
 /// Maximum number of revoked prefixes that are kept after their leases were deleted. They also
 /// invalidate batch tokens, which have no records.
 const MAX_CLEARED: usize = 256;
@@ -35,7 +35,9 @@ const MAX_CLEARED: usize = 256;
 const MAX_LEASES: usize = 25;
 /// Number of transactions at a time, by the minimum delay in minutes. More of them slow down other
 /// writes, but clients must not create leases faster than the leader can delete them.
-const PARALLEL_TRANSACTIONS: [(u64, usize); 3] = [(30, 16), (15, 8), (6, 4)];
+const PARALLEL_TRANSACTIONS: [(u64, usize); 4] = [(5, 64), (3, 32), (2, 16), (1, 4)];
+/// Maximum number of revoked tokens of which a step deletes children or cubbyhole secrets.
+const MAX_REVOKED_TOKENS: usize = 64;
 /// Maximum number of minutes that a step processes.
 const MAX_MINUTES: u64 = 5_000;
 /// The progress is stored after this number of minutes even if no lease has expired.
@@ -236,16 +238,22 @@ impl LeaseCleanup {
     ) -> Result<(Vec<Transaction>, bool), ApiError> {
         let mut txn = begin();
         let mut others = Vec::new();
-        let mut found = token::delete_revoked(&mut txn)?;
-        if !found {
-            found = revoke_expired(&mut self.position, &mut txn, begin, &mut others, expire_record)?;
+        let revoked = token::revoked_with_data(&txn, MAX_REVOKED_TOKENS)?;
+        for name in &revoked {
+            let mut other = begin();
+            token::delete_revoked(name, &mut other)?;
+            others.push(other);
         }
-        if !found {
-            found = revoke_prefix_leases(&mut self.walk, unsealed, state, &mut txn)?;
-        }
+        let mut expired = Vec::new();
+        let mut found = revoke_expired(&mut self.position, &mut txn, &begin, &mut expired, expire_record)?;
+        others.append(&mut expired);
+        others.push(txn);
+        // Expiry can go on without end under load, so it must not keep revoked prefixes waiting.
+        let mut txn = begin();
+        found |= revoke_prefix_leases(&mut self.walk, unsealed, state, &mut txn)?;
         others.push(txn);
         others.retain(|txn| txn.write_count() > 0);
-        Ok((others, found))
+        Ok((others, found || !revoked.is_empty()))
     }
 
     /// Starts again with the leases below a revoked prefix, because a transaction failed.

@@ -32,7 +32,7 @@ pub(crate) use find::{
 pub use issue::{NewToken, TokenRequest, issue, normalize_policies};
 pub(crate) use issue::{describe_token, records, renewed_ttl, store_renewed};
 pub(crate) use revoke::CUBBYHOLE;
-pub(crate) use revoke::{consume_use, delete_revoked, revoke, revoke_orphan};
+pub(crate) use revoke::{consume_use, delete_revoked, revoke, revoke_orphan, revoked_with_data};
 pub(crate) use roles::{ROLES, TokenRole};
 pub use unsealed::Unsealed;
 

@@ -91,36 +91,37 @@ fn delete_indexes(txn: &mut Transaction, hash: TokenHash, record: &TokenRecord) 
     }
 }
 
-/// Deletes some remaining data of revoked tokens. Returns false if there is none.
-pub fn delete_revoked(txn: &mut Transaction) -> Result<bool, ApiError> {
-    let Some(gone) = txn.some_names(MountId::VAULT, &["token-gone"], 1)?.pop() else { return Ok(false) };
-    let name = gone.name;
-    let path = ["token", name.as_str()];
+/// Returns the names of up to `limit` revoked tokens that have children or a cubbyhole.
+pub fn revoked_with_data(txn: &Transaction, limit: usize) -> Result<Vec<String>, ApiError> {
+    Ok(txn.some_names(MountId::VAULT, &["token-gone"], limit)?.into_iter().map(|gone| gone.name).collect())
+}
+
+/// Deletes some remaining data of a token from [`revoked_with_data`].
+pub fn delete_revoked(name: &str, txn: &mut Transaction) -> Result<(), ApiError> {
+    let path = ["token", name];
     let kept = txn.get(MountId::VAULT, &path, kind::TOKEN)?;
     let kept = kept.map(|bytes| TokenRecord::decode(&bytes)).transpose()?;
     let children_live = kept.is_some_and(|record| record.revoked);
-    if delete_cubbyhole(txn, &mut vec![CUBBYHOLE.to_owned(), name.clone()])? {
-        return Ok(true);
+    if delete_cubbyhole(txn, &mut vec![CUBBYHOLE.to_owned(), name.to_owned()])? {
+        return Ok(());
     }
-    let children = txn.some_names(MountId::VAULT, &["token-child", &name], MAX_DELETIONS)?;
-    if children.is_empty() {
+    // The commit depends on this folder, because another transaction may revoke the last child.
+    if txn.is_empty(MountId::VAULT, &["token-child", name])? {
         txn.delete(MountId::VAULT, &path)?;
-        txn.delete(MountId::VAULT, &["token-gone", &name])?;
-        return Ok(true);
+        return txn.delete(MountId::VAULT, &["token-gone", name]);
     }
     if children_live {
         // The last child puts the parent back on the list when it is revoked.
-        txn.delete(MountId::VAULT, &["token-gone", &name])?;
-        return Ok(true);
+        return txn.delete(MountId::VAULT, &["token-gone", name]);
     }
-    for child in children {
-        txn.delete(MountId::VAULT, &["token-child", &name, &child.name])?;
+    for child in txn.some_names(MountId::VAULT, &["token-child", name], MAX_DELETIONS)? {
+        txn.delete(MountId::VAULT, &["token-child", name, &child.name])?;
         let Some(hash) = parse_hash(&child.name) else { continue };
         if let Some(bytes) = txn.get(MountId::VAULT, &["token", &child.name], kind::TOKEN)? {
             revoke(txn, hash, &TokenRecord::decode(&bytes)?)?;
         }
     }
-    Ok(true)
+    Ok(())
 }
 
 /// Parses the token hash in the name of a record.
