@@ -22,6 +22,8 @@ pub struct Args {
     pub binary: PathBuf,
     /// Another server executable to compare with.
     pub against: Option<PathBuf>,
+    /// The executable of HashiCorp Vault, to compare with.
+    pub vault: Option<PathBuf>,
     names: Vec<String>,
 }
 
@@ -37,6 +39,7 @@ impl Args {
             tokens: 100_000,
             binary: std::env::current_exe()?.with_file_name("keystead"),
             against: None,
+            vault: None,
             names: Vec::new(),
         };
         while let Some(word) = words.next() {
@@ -51,6 +54,7 @@ impl Args {
                 "--tokens" => args.tokens = words.next().ok_or("--tokens NUMBER")?.parse()?,
                 "--binary" => args.binary = words.next().ok_or("--binary FILE")?.into(),
                 "--against" => args.against = Some(words.next().ok_or("--against FILE")?.into()),
+                "--vault" => args.vault = Some(words.next().ok_or("--vault FILE")?.into()),
                 flag if flag.starts_with('-') => return Err(format!("unknown flag {flag}").into()),
                 _ => args.names.push(word),
             }

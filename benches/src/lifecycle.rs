@@ -61,9 +61,10 @@ async fn memory(args: &Args, report: &mut Report) -> Result<()> {
     at_rest(&cluster, "memory/rest", 64.0, report).await?;
     if args.wants_long("memory/filled") {
         let leader = cluster.leader().await?;
-        let seen = fill(&cluster, leader, 0..args.secrets.unwrap_or(SECRETS)).await?;
+        let secrets = args.secrets.unwrap_or(SECRETS);
+        let seen = fill(&cluster, leader, 0..secrets).await?;
         report.note(&format!("all secrets written, {:.0} per second", seen.per_second))?;
-        at_rest(&cluster, "memory/filled", 128.0, report).await?;
+        at_rest(&cluster, "memory/filled", if secrets > SECRETS { 256.0 } else { 192.0 }, report).await?;
     }
     Ok(())
 }

@@ -1,7 +1,7 @@
 //! Benchmarks of real clusters: throughput, latency, CPU time, memory and disk usage.
 //!
 //! `benches/run [--quick] [--seconds N] [--secrets N] [--tokens N] [--format=json] [--strict]
-//! [--binary FILE] [--against FILE] [NAME]...`
+//! [--binary FILE] [--against FILE] [--vault FILE] [NAME]...`
 //!
 //! Each benchmark has a name such as `three/leader/get/128`. `NAME` selects those that contain it.
 //!
@@ -26,6 +26,7 @@ mod snapshot;
 mod tokens;
 mod train;
 mod usage;
+mod vault;
 
 use args::Args;
 
@@ -51,6 +52,9 @@ fn main() -> Result<()> {
         return report.end();
     }
     runtime.block_on(async {
+        if let Some(vault) = &args.vault {
+            return Box::pin(vault::all(&args, vault, &mut report)).await;
+        }
         Box::pin(rates::all(&args, &mut report)).await?;
         Box::pin(access::all(&args, &mut report)).await?;
         Box::pin(tokens::all(&args, &mut report)).await?;

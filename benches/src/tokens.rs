@@ -37,6 +37,9 @@ pub async fn all(args: &Args, report: &mut Report) -> Result<()> {
     if args.wants_long("tokens/expiry") {
         Box::pin(end(args, report)).await?;
     }
+    if args.wants_long("tokens/steady") {
+        Box::pin(steady(args, report)).await?;
+    }
     Ok(())
 }
 
@@ -208,6 +211,32 @@ async fn end(args: &Args, report: &mut Report) -> Result<()> {
         &json!({ "tokens": count, "per_second": rate, "p99_ms": [ms(&beside), ms(&alone)],
             "writes_per_second": [beside.per_second, alone.per_second], "all_s": all_s }),
         &[Goal::at_most("writers' p99, times that without", 2.0, ms(&beside) / ms(&alone))],
+    )
+}
+
+/// Logs in at full rate for ten minutes, with tokens that live for one. Their number must level off.
+async fn steady(args: &Args, report: &mut Report) -> Result<()> {
+    const MINUTES: usize = 10;
+    let cluster = Box::pin(Builder::new(&args.binary, 3).ready()).await?;
+    let body = create_approle(&cluster, "steady", json!({ "token_ttl": "60s" })).await?;
+    let (mut logins, mut stored) = (0.0, Vec::new());
+    for minute in 1..=MINUTES {
+        let begun = Instant::now();
+        while begun.elapsed() < Duration::from_secs(60) {
+            log_in(&cluster, &body, 5_000).await?;
+            logins += 5_000.0;
+        }
+        stored.push(logins - expired(&cluster, cluster.leader().await?).await?);
+        report
+            .note(&format!("minute {minute}: {logins} logins, {} tokens are stored", stored[minute - 1]))?;
+    }
+    let most = |minutes: &[f64]| minutes.iter().copied().fold(0.0, f64::max);
+    let (earlier, last) = stored.split_at(MINUTES - 3);
+    report.result(
+        "tokens/steady",
+        &format!("{logins} logins in {MINUTES} minutes; stored tokens after each minute: {stored:.0?}"),
+        &json!({ "logins": logins, "stored": stored }),
+        &[Goal::at_most("last three minutes, times the maximum before", 1.1, most(last) / most(earlier))],
     )
 }
 
