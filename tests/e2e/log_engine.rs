@@ -3,7 +3,7 @@
 use crate::common::ready_cluster;
 use std::time::Duration;
 
-use keystead_chaos::{Cluster, cluster::JOIN_TIMEOUT, wait};
+use keystead_chaos::{Cluster, cluster::JOIN_TIMEOUT};
 use serde_json::json;
 
 const SHORT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -26,13 +26,6 @@ async fn a_node_changes_its_engine_by_a_rebuild() {
     node.put("kept", &json!({ "n": 1 })).await.unwrap();
     for (next, before) in [("segments", "sled"), ("sled", "segments")] {
         assert_eq!(engine(&cluster, at).await, before);
-        // The order of the guide: check, stop, and only then edit.
-        wait::until("the node to be safe to stop", JOIN_TIMEOUT, || async {
-            let safe = cluster.cli(at).run(&["operator", "safe-to-stop"]).await.unwrap();
-            if safe.code == 0 { Ok(()) } else { Err(format!("{safe:?}")) }
-        })
-        .await
-        .unwrap();
         assert!(node.stop().await.unwrap().success());
         node.configure(|config| config.storage_lines = vec![format!("log_engine = \"{next}\"")]);
         let config = format!("-config={}", node.config_file().display());

@@ -42,6 +42,7 @@ mod membership;
 mod memory;
 mod metrics;
 mod migrate;
+mod operations_commands;
 mod operations_guide;
 mod packages;
 mod pgp;
