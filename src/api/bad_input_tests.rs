@@ -215,3 +215,41 @@ async fn oversized_paths_and_values_are_refused() {
     assert_eq!(server.call("PUT", "/v1/secret/delete/a", &versions).await.status, 204);
     assert_eq!(server.call("GET", "/v1/sys/health", "").await.status, 200);
 }
+
+#[tokio::test]
+async fn large_bodies_need_a_valid_token() {
+    let server = server();
+    server.node.write("sys/auth/userpass", r#"{"type":"userpass"}"#).await.unwrap();
+    let long = format!(r#"{{"data":{{"a":"{}"}}}}"#, "x".repeat(70_000));
+    let many = format!(r#"{{"data":{{"a":"{}"}}}}"#, "x,".repeat(3_000));
+    let (root, invalid) = (format!("X-Vault-Token: {ROOT}\r\n"), "X-Vault-Token: hvs.invalid\r\n");
+    for body in [&long, &many] {
+        // A body that was parsed would cause status 400.
+        let broken = &body[..body.len() - 1];
+        for (path, token, body, status) in [
+            ("sys/init", "", broken, 413),
+            ("sys/unseal-members", "", broken, 413),
+            ("sys/unseal", root.as_str(), broken, 413),
+            ("sys/storage/raft/bootstrap/challenge", "", broken, 413),
+            ("auth/userpass/login/a", "", broken, 413),
+            ("sys/x", "", broken, 403),
+            ("sys/rekey/init", "", broken, 403),
+            ("secret/data/a", invalid, broken, 403),
+            ("secret/data/a", root.as_str(), body.as_str(), 200),
+        ] {
+            let answer = server.send("PUT", &format!("/v1/{path}"), token, body.as_bytes()).await;
+            assert_eq!(answer.status, status, "{path} {}: {}", body.len(), answer.body);
+        }
+    }
+    let head =
+        "PUT /v1/sys/unseal HTTP/1.1\r\nHost: x\r\nConnection: close\r\nTransfer-Encoding: chunked\r\n\r\n";
+    let chunked = format!("{head}{:x}\r\n{long}\r\n0\r\n\r\n", long.len());
+    assert_eq!(server.raw(chunked.as_bytes()).await.status, 413, "without Content-Length");
+
+    // An initialization may have the PGP keys of many key holders.
+    *server.node.node.unsealed.lock() = None;
+    for (length, status) in [(1 << 20, 400), (3 << 20, 413)] {
+        let body = format!(r#"{{"pgp_keys":"{}"#, "x".repeat(length));
+        assert_eq!(server.send("PUT", "/v1/sys/init", "", body.as_bytes()).await.status, status);
+    }
+}

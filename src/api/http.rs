@@ -28,7 +28,9 @@ use super::{
     status, upload,
 };
 use crate::{
-    core::{Core, RequestCompletion, snapshots::is_upload},
+    core::{
+        Core, RequestCompletion, body_limit::has_many_values, context::RequestContext, snapshots::is_upload,
+    },
     logical::{
         error::ApiError,
         json,
@@ -56,7 +58,7 @@ const HEADER_BYTES: usize = 72;
 /// Estimated memory for a request in flight in addition to what the client sent.
 const REQUEST_BYTES: usize = 16 << 10;
 /// Memory for a body is allocated in advance up to this length, if `Content-Length` announces it.
-const MAX_PREALLOCATED_BYTES: u64 = 4 << 10;
+const MAX_PREALLOCATED_BYTES: usize = 4 << 10;
 /// Longer bodies are parsed outside of the asynchronous runtime.
 const LONG_PARSE_BYTES: usize = 256 << 10;
 
@@ -158,6 +160,7 @@ async fn handle(
     let mut decision = RateLimitDecision::Free;
     let head = parse_head(&parts, &rules).and_then(|(mut request, context)| {
         state.core.resolve_path(&mut request);
+        state.core.copy_audited_headers(&mut request, &parts.headers);
         decision = state.core.check_rate_limit(&request);
         check_rate_limit(decision, &request).map(|()| (request, context))
     });
@@ -169,7 +172,7 @@ async fn handle(
                 .map(|()| (request, context))
         }
         Ok((mut request, context)) if request.operation.writes() => {
-            let received = receive(state, &parts, &request, body).await.map(|(data, permit)| {
+            let received = receive(state, &parts, &request, &context, body).await.map(|(data, permit)| {
                 request.data = data;
                 _permit = Some(permit);
             });
@@ -188,10 +191,7 @@ async fn handle(
         }
     };
     let (request, context) = match parsed {
-        Ok((mut request, context)) => {
-            state.core.copy_audited_headers(&mut request, &parts.headers);
-            (request, context)
-        }
+        Ok(parsed) => parsed,
         Err(error) => return (Response { id: new_request_id(), result: Err(error) }, decision, None),
     };
     drop(parts);
@@ -245,6 +245,7 @@ async fn receive(
     state: &ListenerState,
     parts: &Parts,
     request: &Request,
+    context: &RequestContext,
     body: Body,
 ) -> Result<(Map<String, Value>, FairPermit), ApiError> {
     let content_type = text(&parts.headers, header::CONTENT_TYPE.as_str());
@@ -252,20 +253,20 @@ async fn receive(
         check_patch_content_type(content_type)?;
     }
     let length = text(&parts.headers, header::CONTENT_LENGTH.as_str()).and_then(|text| text.parse().ok());
+    let length = length.map_or(0, |length: u64| usize::try_from(length).unwrap_or(usize::MAX));
     let max = match request.path.as_str().starts_with("sys/") {
         true => state.rules.max_body_bytes,
         false => state.rules.max_body_bytes.min(MAX_ENGINE_BODY_BYTES),
     };
-    if length.is_some_and(|length: u64| usize::try_from(length).map_or(true, |length| length > max)) {
-        return Err(ApiError::BodyTooLarge);
-    }
+    let mut limit = BodyLimit { core: &state.core, request, context, max, authenticated: false };
+    limit.check_length(length).await?;
     let headers: usize =
         parts.headers.iter().map(|(name, value)| name.as_str().len() + value.len() + HEADER_BYTES).sum();
     let head = REQUEST_BYTES + headers;
-    let receiving = receive_bytes(&state.bodies, address(request), head, max, length.unwrap_or(0), body);
+    let receiving = receive_bytes(&state.bodies, address(request), head, &mut limit, length, body);
     let (mut bytes, mut permit) = match state.rules.timeouts.read {
         Duration::ZERO => receiving.await?,
-        limit => tokio::time::timeout(limit, receiving)
+        time_limit => tokio::time::timeout(time_limit, receiving)
             .await
             .map_err(|_| ApiError::invalid("request body was not received in time"))??,
     };
@@ -273,13 +274,51 @@ async fn receive(
         // The fields of a DELETE are in its query. The body is read to keep the connection usable.
         return Ok((request.data.clone(), permit));
     }
-    let data = blocking_if(bytes.len() > LONG_PARSE_BYTES, || {
-        parse_body(content_type, &bytes, &mut |more| permit.try_grow(more).is_ok())
+    let data = limit.check_values(&bytes).await.and_then(|()| {
+        blocking_if(bytes.len() > LONG_PARSE_BYTES, || {
+            parse_body(content_type, &bytes, &mut |more| permit.try_grow(more).is_ok())
+        })
     });
     // The body may contain a secret. `black_box` keeps the compiler from removing the write.
     bytes.fill(0);
     black_box(&bytes);
     Ok((data?, permit))
+}
+
+/// The limits of one request body. A large body needs a valid token.
+struct BodyLimit<'a> {
+    core: &'a Core,
+    request: &'a Request,
+    context: &'a RequestContext,
+    /// Maximum length with a valid token.
+    max: usize,
+    authenticated: bool,
+}
+
+impl BodyLimit<'_> {
+    async fn check_length(&mut self, length: usize) -> Result<(), ApiError> {
+        if length > self.max {
+            return Err(ApiError::BodyTooLarge);
+        }
+        if !self.authenticated && self.core.is_long_body(self.request, self.context, length) {
+            self.authenticate().await?;
+        }
+        Ok(())
+    }
+
+    async fn check_values(&mut self, body: &[u8]) -> Result<(), ApiError> {
+        if !self.authenticated && has_many_values(body) {
+            self.authenticate().await?;
+        }
+        Ok(())
+    }
+
+    async fn authenticate(&mut self) -> Result<(), ApiError> {
+        // Boxed, because it would make the future of every request larger.
+        Box::pin(self.core.authenticate_large_body(self.request, self.context)).await?;
+        self.authenticated = true;
+        Ok(())
+    }
 }
 
 fn check_patch_content_type(content_type: Option<&str>) -> Result<(), ApiError> {
@@ -304,27 +343,24 @@ fn check_patch_content_type(content_type: Option<&str>) -> Result<(), ApiError> 
     )))
 }
 
-/// Receives a body of at most `max` bytes. Returns it with its memory permit.
+/// Receives a body within its limit. Returns it with its memory permit.
 ///
 /// `head` is the memory for the rest of the request, `announced` the value of `Content-Length`.
 async fn receive_bytes(
     bodies: &Arc<FairSemaphore>,
     address: Option<IpAddr>,
     head: usize,
-    max: usize,
-    announced: u64,
+    limit: &mut BodyLimit<'_>,
+    announced: usize,
     mut body: Body,
 ) -> Result<(BytesMut, FairPermit), ApiError> {
     let mut permit = bodies.try_acquire(address, head).map_err(|_| not_enough_memory())?;
     // A buffer that grows would leave copies of a secret in freed memory.
-    let mut bytes =
-        BytesMut::with_capacity(usize::try_from(announced.min(MAX_PREALLOCATED_BYTES)).unwrap_or(0));
+    let mut bytes = BytesMut::with_capacity(announced.min(MAX_PREALLOCATED_BYTES));
     while let Some(frame) = body.frame().await {
         let frame = frame.map_err(|_| ApiError::invalid("request body could not be read"))?;
         if let Ok(data) = frame.into_data() {
-            if data.len() > max - bytes.len() {
-                return Err(ApiError::BodyTooLarge);
-            }
+            limit.check_length(bytes.len() + data.len()).await?;
             permit.try_grow(data.len()).map_err(|_| not_enough_memory())?;
             bytes.extend_from_slice(&data);
         }

@@ -9,6 +9,7 @@
 //! - The number of connections and of unfinished TLS handshakes is limited, in total and per client
 //!   address.
 //! - Memory for request bodies, waiting reads and unread responses is limited as well.
+//! - Only a client with a valid token may send a large body.
 //! - Slow and idle connections are closed after the configured `http_*_timeout`.
 //!
 //! The module uses axum's request and body types but not its router. The route table in `core` also

@@ -9,6 +9,7 @@ mod allow_list;
 mod auditing;
 pub mod authorization;
 mod background;
+pub(crate) mod body_limit;
 mod break_glass;
 pub mod canonical;
 mod capabilities;

@@ -8,6 +8,8 @@ use serde_json::{Map, Value};
 
 use super::{error::ApiError, time::parse_duration_s};
 
+/// Maximum number of items of a list that is sent as one string. Vault has this limit for arrays.
+const MAX_SPLIT_ITEMS: usize = 10_000;
 /// Maximum number of names in a warning.
 const MAX_SHOWN: usize = 20;
 /// Maximum length of a name in a warning.
@@ -76,6 +78,10 @@ impl<'a> Fields<'a> {
         let Some(value) = self.value(name) else {
             return Ok(None);
         };
+        // Each item needs many times the memory of its text.
+        if value.as_str().is_some_and(|text| text.split(',').nth(MAX_SPLIT_ITEMS).is_some()) {
+            return Err(wrong(name, &format!("list of at most {MAX_SPLIT_ITEMS} items")));
+        }
         let texts = match value {
             Value::Array(items) => items
                 .iter()
@@ -232,5 +238,15 @@ mod tests {
         let map = text_to_map(r#"{"max_versions":"hunter2"}"#).unwrap();
         let error = Fields(&map).integer("max_versions").unwrap_err().to_string();
         assert!(error.contains("max_versions") && !error.contains("hunter2"), "{error}");
+    }
+
+    #[test]
+    fn a_string_is_split_into_a_limited_number_of_items() {
+        let items = |count: usize| {
+            let map = Map::from_iter([("paths".to_owned(), vec!["a"; count].join(",").into())]);
+            Fields(&map).texts("paths").map(|texts| texts.unwrap().len())
+        };
+        assert_eq!(items(MAX_SPLIT_ITEMS), Ok(MAX_SPLIT_ITEMS));
+        assert!(items(MAX_SPLIT_ITEMS + 1).unwrap_err().to_string().contains("at most 10000 items"));
     }
 }

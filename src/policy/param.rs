@@ -3,7 +3,7 @@
 //! Engines accept a field in several forms: a list as a JSON array or a comma-separated string, a
 //! duration as `1h` or 3600, a boolean as `true` or 1. A denied value is denied in all forms.
 
-use std::collections::BTreeSet;
+use std::{borrow::Cow, collections::BTreeSet, iter::once};
 
 use serde_json::Value;
 
@@ -61,8 +61,8 @@ pub fn allows(values: &BTreeSet<ParamValue>, sent: &Value) -> bool {
     match sent {
         Value::String(text) if !text.contains(',') && allowed(text) => true,
         _ => {
-            let items = items(sent);
-            !items.is_empty() && items.iter().all(|item| item.as_deref().is_some_and(allowed))
+            let mut items = items(sent).peekable();
+            items.peek().is_some() && items.all(|item| item.as_deref().is_some_and(allowed))
         }
     }
 }
@@ -70,10 +70,9 @@ pub fn allows(values: &BTreeSet<ParamValue>, sent: &Value) -> bool {
 /// Whether a rule with these `denied_parameters` values denies `sent` or one of its items.
 /// An empty set denies all values.
 pub fn denies(values: &BTreeSet<ParamValue>, sent: &Value) -> bool {
-    let whole = sent.as_str().map(|text| Some(text.trim().to_owned()));
-    let items: Vec<String> = items(sent).into_iter().chain(whole).flatten().collect();
+    let whole = || sent.as_str().map(|text| Cow::Borrowed(text.trim()));
     let denied = |own: &ParamValue| match own {
-        ParamValue::Text(own) => items.iter().any(|item| is_same(own, item)),
+        ParamValue::Text(own) => items(sent).flatten().chain(whole()).any(|item| is_same(own, &item)),
         ParamValue::List(_) => own.is(sent),
     };
     values.is_empty() || values.iter().any(denied)
@@ -96,16 +95,17 @@ impl ParamValue {
 
 /// Returns the items of a list in any form. A single value is a list with one item.
 /// `None` stands for an item that is not a string, number or boolean.
-fn items(sent: &Value) -> Vec<Option<String>> {
+/// They are not collected, because a string can have millions of items.
+fn items(sent: &Value) -> Box<dyn Iterator<Item = Option<Cow<'_, str>>> + '_> {
     match sent {
         Value::String(text) => {
             let items = text.split(',').map(str::trim).filter(|item| !item.is_empty());
-            items.map(|item| Some(item.to_owned())).collect()
+            Box::new(items.map(|item| Some(Cow::Borrowed(item))))
         }
-        Value::Array(values) => values.iter().flat_map(items).collect(),
-        Value::Number(number) => vec![Some(number.to_string())],
-        Value::Bool(flag) => vec![Some(flag.to_string())],
-        Value::Null | Value::Object(_) => vec![None],
+        Value::Array(values) => Box::new(values.iter().flat_map(items)),
+        Value::Number(number) => Box::new(once(Some(number.to_string().into()))),
+        Value::Bool(flag) => Box::new(once(Some(flag.to_string().into()))),
+        Value::Null | Value::Object(_) => Box::new(once(None)),
     }
 }
 

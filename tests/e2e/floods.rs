@@ -226,8 +226,10 @@ async fn case_08_slow_and_large_bodies_are_limited() {
     let honest = ContinuousClient::begin(&node.client(), time_limit(Duration::from_secs(3)));
     let begin = async |path: &str, promised: usize, sent: usize| {
         let mut stream = crowd_tls(&cluster, api).await.unwrap();
-        let head =
-            format!("POST /v1/{path} HTTP/1.1\r\nHost: x\r\nContent-Length: {promised}\r\n\r\n{{\"a\":\"");
+        let token = &cluster.keys().root_token;
+        let head = format!(
+            "POST /v1/{path} HTTP/1.1\r\nHost: x\r\nX-Vault-Token: {token}\r\nContent-Length: {promised}\r\n\r\n{{\"a\":\""
+        );
         drop(stream.write_all(head.as_bytes()).await);
         let piece = vec![b'x'; 64 << 10];
         for _ in 0..sent / piece.len() {
@@ -238,7 +240,7 @@ async fn case_08_slow_and_large_bodies_are_limited() {
         stream
     };
 
-    // Bodies that announce 32 MiB and send single bytes. They need no token.
+    // Bodies that announce 32 MiB and send single bytes.
     let mut slow = Vec::new();
     for _ in 0..100 {
         slow.push(begin("sys/tools/hash", 32 << 20, 64 << 10).await);

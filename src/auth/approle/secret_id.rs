@@ -287,6 +287,11 @@ fn metadata(fields: &Fields<'_>) -> Result<BTreeMap<String, String>, ApiError> {
             "failed to parse metadata: expected a JSON object of strings, or key=value pairs separated by commas",
         )
     };
+    let too_long = || ApiError::invalid("the metadata is longer than 16 KiB");
+    // Parsed pairs need many times the memory of their text. Escapes and Base64 make it longer.
+    if fields.value("metadata").is_some_and(|sent| sent.to_string().len() > 16 * MAX_METADATA_BYTES) {
+        return Err(too_long());
+    }
     let metadata = match fields.value("metadata") {
         Some(Value::String(text)) => parse_metadata(text).ok_or_else(wrong)?,
         Some(Value::Array(items)) => {
@@ -296,7 +301,7 @@ fn metadata(fields: &Fields<'_>) -> Result<BTreeMap<String, String>, ApiError> {
         _ => fields.text_map("metadata").map_err(|_| wrong())?.unwrap_or_default(),
     };
     if metadata.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>() > MAX_METADATA_BYTES {
-        return Err(ApiError::invalid("the metadata is longer than 16 KiB"));
+        return Err(too_long());
     }
     Ok(metadata)
 }
