@@ -186,16 +186,8 @@ async fn case_19_secret_id_accessor_works_only_for_its_role() {
 }
 
 #[tokio::test]
-async fn case_21_listings_ignore_limits_and_parameter_rules() {
+async fn case_21_policies_cannot_limit_listings() {
     let node = leader();
-    for name in ["a", "b", "c"] {
-        node.write(&format!("secret/data/{name}"), r#"{"data":{}}"#).await.unwrap();
-    }
-    for limit in ["0", "-1", "1", "9999999999999999999999"] {
-        let query = json!({ "limit": limit, "after": "b" }).to_string();
-        let listed = node.call(Operation::List, "secret/metadata", &query).await;
-        assert_eq!(data(listed)["keys"], json!(["a", "b", "c"]), "{limit}");
-    }
     let bounded = r#"path "secret/*" { capabilities = ["list"] pagination_limit = 1 }"#;
     let refused = root(&node).write("sys/policies/acl/bounded", json!({ "policy": bounded })).await;
     assert!(matches!(refused, Err(ApiError::Invalid(_))), "{refused:?}");

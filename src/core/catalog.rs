@@ -19,7 +19,9 @@ use crate::{
     state::mounts::PLUGIN_VERSION,
 };
 
-const PLUGINS: Action = Action::Node(|_, request, _| ready(answer_plugins(request)));
+const PLUGINS: Action = Action::Node(|_, request, _| {
+    ready(answer_plugins(request).and_then(|body| request.page()?.select(body)))
+});
 const COUNTERS: Action = Action::Read(|call, txn| answer_counters(call.request, txn.now_ms()));
 
 /// The endpoints of the plugin catalog and of client counters.

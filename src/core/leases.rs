@@ -73,7 +73,7 @@ fn lease_id(call: &Call<'_>) -> Result<String, ApiError> {
 fn list(call: &Call<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
     let folder = path_below(rest_of_path(call));
     let folder: Vec<&str> = folder.iter().map(String::as_str).collect();
-    list_response(txn.list(MountId::VAULT, &folder)?)
+    list_response(txn.list_page(MountId::VAULT, &folder, &call.request.page()?)?)
 }
 
 fn lookup(call: &Call<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {

@@ -64,6 +64,8 @@ mod fuzz_tests;
 #[cfg(test)]
 mod kv_tests;
 #[cfg(test)]
+mod page_tests;
+#[cfg(test)]
 mod sys_tests;
 #[cfg(test)]
 pub(crate) mod test_replica;

@@ -6,7 +6,7 @@ use super::{
     VERSION,
     route::{Access, Route},
 };
-use crate::logical::request::Operation;
+use crate::logical::{page, request::Operation};
 
 /// Returns the OpenAPI document of some routes.
 ///
@@ -72,29 +72,17 @@ fn add_read(entry: &mut Value, pattern: &str) {
     let listed = entry["get"].is_object();
     entry["get"] = described(pattern, Operation::Read, "200");
     if listed {
-        entry["get"]["parameters"] = list_parameter(false);
+        entry["get"]["parameters"] = page::openapi_parameters(false);
     }
 }
 
 fn add_list(entry: &mut Value, pattern: &str) {
     if entry["get"]["operationId"] == json!(id(pattern, Operation::Read)) {
-        entry["get"]["parameters"] = list_parameter(false);
+        entry["get"]["parameters"] = page::openapi_parameters(false);
     } else {
         entry["get"] = described(pattern, Operation::List, "200");
-        entry["get"]["parameters"] = list_parameter(true);
+        entry["get"]["parameters"] = page::openapi_parameters(true);
     }
-}
-
-fn list_parameter(required: bool) -> Value {
-    let schema =
-        if required { json!({ "type": "string", "enum": ["true"] }) } else { json!({ "type": "string" }) };
-    json!([{
-        "description": "Return a list if `true`",
-        "in": "query",
-        "name": "list",
-        "required": required,
-        "schema": schema,
-    }])
 }
 
 fn described(pattern: &str, operation: Operation, code: &str) -> Value {

@@ -364,7 +364,7 @@ impl UncheckedCall<'_> {
         let caller = self.check(use_limit, txn)?;
         let Self { core, request, route, unsealed, .. } = *self;
         let body = handler(&Call { core, request, caller: &caller, unsealed }, txn)?;
-        let body = body.with_warnings(route.unknown_fields(request));
+        let body = request.page()?.select(body)?.with_warnings(route.unknown_fields(request));
         match request.wrap_ttl_s {
             Some(ttl_s) if use_limit == UseLimit::Counted => {
                 wrapping::wrap(body, ttl_s, request, unsealed, txn)

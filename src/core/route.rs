@@ -235,7 +235,8 @@ impl Route {
         if !self.warns_of_unknown_fields {
             return Vec::new();
         }
-        let known: Vec<&str> = self.fields.iter().flat_map(|(_, names)| names.iter().copied()).collect();
+        let mut known: Vec<&str> = self.fields.iter().flat_map(|(_, names)| names.iter().copied()).collect();
+        known.extend(request.common_fields());
         Fields(&request.data).unknown_warning(&known)
     }
 

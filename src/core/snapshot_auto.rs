@@ -354,8 +354,8 @@ impl ScheduleStatus {
     }
 }
 
-fn list_schedules(_: &Call<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
-    list_response(txn.list(MountId::VAULT, &FOLDER)?)
+fn list_schedules(call: &Call<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+    list_response(txn.list_page(MountId::VAULT, &FOLDER, &call.request.page()?)?)
 }
 
 fn read_schedule(call: &Call<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {

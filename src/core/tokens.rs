@@ -189,11 +189,11 @@ pub(super) const ROUTES: &[Route] = &[
 ];
 
 const LOOKUP_SELF: Action = Action::Read(|call, txn| lookup(call, &own(call.request)?, txn));
-const ACCESSORS: Action = Action::Read(|_, txn| list("accessor", txn));
-const ROLES: Action = Action::Read(|_, txn| list("token-role", txn));
+const ACCESSORS: Action = Action::Read(|call, txn| list(call, "accessor", txn));
+const ROLES: Action = Action::Read(|call, txn| list(call, "token-role", txn));
 
-fn list(folder: &str, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
-    list_response(txn.list(MountId::VAULT, &[folder])?)
+fn list(call: &Call<'_>, folder: &str, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+    list_response(txn.list_page(MountId::VAULT, &[folder], &call.request.page()?)?)
 }
 
 fn role_name<'a>(call: &Call<'a>) -> Result<&'a str, ApiError> {

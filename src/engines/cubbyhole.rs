@@ -50,7 +50,7 @@ fn handle(request: &EngineRequest<'_>, txn: &mut Transaction) -> Result<Response
     let owner = owner(request).ok_or(ApiError::InvalidToken)?;
     let path: Vec<&str> = [CUBBYHOLE, &owner].into_iter().chain(segments(request.path)).collect();
     match request.operation() {
-        Operation::List => list_response(txn.list(MountId::VAULT, &path)?),
+        Operation::List => list_response(txn.list_page(MountId::VAULT, &path, &request.original.page()?)?),
         Operation::Read if request.is_folder() => Err(ApiError::NotFound),
         Operation::Read => {
             let bytes = txn.get(MountId::VAULT, &path, kind::ENGINE)?.ok_or(ApiError::NotFound)?;

@@ -60,7 +60,7 @@ fn handle(request: &EngineRequest<'_>, txn: &mut Transaction) -> Result<Response
     let mount = request.mount.id;
     let path: Vec<&str> = segments(request.path).collect();
     match request.operation() {
-        Operation::List => list_response(txn.list(mount, &path)?),
+        Operation::List => list_response(txn.list_page(mount, &path, &request.original.page()?)?),
         Operation::Read if request.is_folder() => Err(ApiError::NotFound),
         Operation::Read => read(request, &path, txn),
         Operation::Update if request.is_folder() => {

@@ -3,7 +3,10 @@
 use serde_json::{Map, Value, json};
 
 use super::{ANY_FIELDS, EngineRoute, registry};
-use crate::{logical::request::Operation, state::mounts::MountEntry};
+use crate::{
+    logical::{page, request::Operation},
+    state::mounts::MountEntry,
+};
 
 /// Returns the OpenAPI descriptions of the paths below a mount.
 ///
@@ -58,9 +61,7 @@ fn describe(path: &str, operation: Operation, route: &EngineRoute, mount: &Mount
         "tags": [if mount.is_auth() { "auth" } else { "secrets" }],
     });
     if operation == Operation::List {
-        description["parameters"] = json!([{
-            "in": "query", "name": "list", "required": true, "schema": { "type": "string", "enum": ["true"] },
-        }]);
+        description["parameters"] = page::openapi_parameters(true);
     }
     if operation.writes() {
         description["responses"]["204"] = json!({ "description": "OK, without a body" });

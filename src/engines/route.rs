@@ -86,8 +86,9 @@ impl EngineRoute {
             return Vec::new();
         }
         let params = || params(self.path, request.path).map(|(name, _)| name);
-        let known: Vec<&str> =
+        let mut known: Vec<&str> =
             self.fields.iter().chain(self.common_fields).copied().chain(params()).collect();
+        known.extend(request.original.common_fields());
         let mut warnings = request.fields().unknown_warning(&known);
         let replaced: Vec<&str> = params().filter(|name| request.original.data.contains_key(*name)).collect();
         if !replaced.is_empty() {

@@ -12,6 +12,7 @@ pub mod fields;
 pub mod glob;
 pub mod go_json;
 pub mod json;
+pub mod page;
 pub mod path;
 pub mod request;
 pub mod response;

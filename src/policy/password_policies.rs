@@ -191,7 +191,7 @@ pub(crate) fn handle_password_policies(
 ) -> Result<ResponseBody, ApiError> {
     let below = request.path.as_str().strip_prefix("sys/policies/password/").unwrap_or_default();
     if below.is_empty() {
-        let names = txn.list(MountId::VAULT, &["password-policy"])?;
+        let names = txn.list_page(MountId::VAULT, &["password-policy"], &request.page()?)?;
         return ResponseBody::keys(names.into_iter().map(|name| name.name).collect());
     }
     let (name, generate) = below.strip_suffix("/generate").map_or((below, false), |name| (name, true));

@@ -58,7 +58,7 @@ pub(crate) fn handle_policies(request: &Request, txn: &mut Transaction) -> Resul
     let folder = if old { "sys/policy/" } else { "sys/policies/acl/" };
     let name = path.strip_prefix(folder).unwrap_or_default();
     if name.is_empty() {
-        return list(old, txn);
+        return list(request, old, txn);
     }
     match request.operation {
         Operation::Read => {
@@ -83,9 +83,12 @@ pub(crate) fn handle_policies(request: &Request, txn: &mut Transaction) -> Resul
     }
 }
 
-fn list(old: bool, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
-    let mut names: Vec<String> =
-        txn.list(MountId::VAULT, &["policy"])?.into_iter().map(|name| name.name).collect();
+fn list(request: &Request, old: bool, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+    let mut names: Vec<String> = txn
+        .list_page(MountId::VAULT, &["policy"], &request.page()?)?
+        .into_iter()
+        .map(|name| name.name)
+        .collect();
     names.extend([DEFAULT.to_owned(), ROOT.to_owned()]);
     names.sort_unstable();
     names.dedup();

@@ -24,7 +24,7 @@ use super::{
 };
 use crate::{
     barrier::{Barrier, MountId, RecordType},
-    logical::{error::ApiError, response::Response},
+    logical::{error::ApiError, page::Page, response::Response},
     secret::SecretBytes,
 };
 
@@ -133,6 +133,21 @@ pub struct ListEntry {
     pub name: String,
     /// Whether it is a subfolder.
     pub folder: bool,
+}
+
+impl ListEntry {
+    /// The bytes of the key that clients see. The key of a folder ends in a slash.
+    fn key(&self) -> impl Iterator<Item = u8> {
+        self.name.bytes().chain(self.folder.then_some(b'/'))
+    }
+}
+
+/// Keeps the `limit` entries with the first keys, in any order.
+fn keep_first(names: &mut Vec<ListEntry>, limit: usize) {
+    if names.len() > limit {
+        names.select_nth_unstable_by(limit, |one, other| one.key().cmp(other.key()));
+        names.truncate(limit);
+    }
 }
 
 /// Plaintext of a record, and its version. `None` if this transaction has written the record.
@@ -409,41 +424,68 @@ impl Transaction {
         self.writes.keys()
     }
 
-    /// Lists the names in a folder, sorted.
-    ///
-    /// Names are encrypted, so storage orders them differently.
-    /// That is why there are no pages: every listing reads the whole folder. Writes of this
-    /// transaction are not visible.
+    /// Lists all names in a folder, sorted. Writes of this transaction are not visible.
     pub fn list(&mut self, mount: MountId, folder: &[&str]) -> Result<Vec<ListEntry>, ApiError> {
+        self.list_page(mount, folder, &Page::default())
+    }
+
+    /// Lists the names in a folder that are on a page, sorted.
+    ///
+    /// Names are encrypted, so storage orders them differently. So every page reads the whole
+    /// folder, but it keeps little more than its own names in memory.
+    ///
+    /// The transaction does not depend on a long folder if the page has a limit. Otherwise a folder
+    /// that changes all the time could never be listed. Such a page may or may not have the names
+    /// that are added or deleted meanwhile.
+    pub fn list_page(
+        &mut self,
+        mount: MountId,
+        folder: &[&str],
+        page: &Page,
+    ) -> Result<Vec<ListEntry>, ApiError> {
         let folder = self.folder_key(mount, folder)?;
         let version = self.state.children_version(&folder).map_err(|error| storage_error(&error))?;
-        self.folders.entry(folder.clone()).or_insert(version);
-        let mut names = Vec::new();
+        let limit = page.limit.unwrap_or(usize::MAX);
+        let (mut names, mut read) = (Vec::new(), 0);
         let mut after: Option<Child> = None;
         loop {
-            let page = self
+            let children = self
                 .state
                 .children(&folder, after.take(), LIST_PAGE)
                 .map_err(|error| storage_error(&error))?;
-            for child in &page {
+            for child in &children {
                 let name = self
                     .barrier
                     .open_segment(folder.as_bytes(), &child.segment)
                     .map_err(|error| ApiError::internal("opening a name", &error))?;
-                names.push(ListEntry { name, folder: child.folder });
+                let entry = ListEntry { name, folder: child.folder };
+                if entry.key().gt(page.after.bytes()) {
+                    names.push(entry);
+                }
             }
-            if names.len() > LONG_LISTING && self.listings != Listings::All {
+            read += children.len();
+            if read > LONG_LISTING && self.listings != Listings::All {
                 self.listings = Listings::PermitNeeded;
                 return Err(ApiError::Busy("other long listings are under way; try again".to_owned()));
             }
-            if names.len() > MAX_LISTED {
-                return Err(ApiError::Refused(format!("folder holds more than {MAX_LISTED} names")));
+            if names.len().min(limit) > MAX_LISTED {
+                return Err(ApiError::Refused(format!(
+                    "folder holds more than {MAX_LISTED} names: list it in pages, with the parameters \"limit\" \
+                     (at most {MAX_LISTED}) and \"after\" (the last key of the previous page)"
+                )));
             }
-            if page.len() < LIST_PAGE {
+            if names.len() > limit.saturating_add(limit / 4) {
+                keep_first(&mut names, limit);
+            }
+            if children.len() < LIST_PAGE {
                 break;
             }
-            after = page.into_iter().next_back();
+            after = children.into_iter().next_back();
         }
+        if page.limit.is_none() || read <= LONG_LISTING {
+            self.folders.entry(folder).or_insert(version);
+        }
+        keep_first(&mut names, limit);
         names.sort_unstable();
         Ok(names)
     }

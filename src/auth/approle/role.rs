@@ -196,7 +196,7 @@ fn index_name(role_id: &str, request: &EngineRequest<'_>) -> Result<String, ApiE
 
 /// Lists the names of the roles.
 pub(super) fn list(request: &EngineRequest<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
-    list_response(txn.list(request.mount.id, &["role"])?)
+    list_response(txn.list_page(request.mount.id, &["role"], &request.original.page()?)?)
 }
 
 /// Returns the settings of a role.

@@ -174,7 +174,11 @@ pub(super) fn list_accessors(
     txn: &mut Transaction,
 ) -> Result<ResponseBody, ApiError> {
     let role = role_in_path(request, txn)?;
-    list_response(txn.list(request.mount.id, &["accessor", &role.folder()])?)
+    list_response(txn.list_page(
+        request.mount.id,
+        &["accessor", &role.folder()],
+        &request.original.page()?,
+    )?)
 }
 
 /// Handles `role/<name>/secret-id`: creates a random secret ID.

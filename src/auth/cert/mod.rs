@@ -151,7 +151,7 @@ fn write_config(request: &EngineRequest<'_>, txn: &mut Transaction) -> Result<Re
 }
 
 fn list_crls(request: &EngineRequest<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
-    list_response(txn.list(request.mount.id, &["crl"])?)
+    list_response(txn.list_page(request.mount.id, &["crl"], &request.original.page()?)?)
 }
 
 fn load_crl(mount: MountId, name: &str, txn: &mut Transaction) -> Result<Option<Vec<u8>>, ApiError> {

@@ -200,7 +200,7 @@ impl Role {
 
 /// Lists the names of the roles.
 pub(super) fn list(request: &EngineRequest<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
-    list_response(txn.list(request.mount.id, &["cert"])?)
+    list_response(txn.list_page(request.mount.id, &["cert"], &request.original.page()?)?)
 }
 
 /// Returns the settings of a role.

@@ -197,7 +197,7 @@ fn hash_password(request: &EngineRequest<'_>, _txn: &mut Transaction) -> Result<
 }
 
 fn list_users(request: &EngineRequest<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
-    list_response(txn.list(request.mount.id, &["user"])?)
+    list_response(txn.list_page(request.mount.id, &["user"], &request.original.page()?)?)
 }
 
 fn read_user(request: &EngineRequest<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {

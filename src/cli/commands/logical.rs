@@ -5,6 +5,7 @@ use serde_json::Value;
 use crate::cli::flags::{Flag, Kind};
 use crate::cli::output::{self, Document, Format};
 use crate::cli::secret::Secret;
+use crate::cli::session::Session;
 use crate::cli::{Command, FIELD, Invocation, Outcome, data};
 
 /// Definitions of `read`, `write`, `patch`, `list` and `delete`.
@@ -57,11 +58,15 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "Lists data",
         arguments: "[options] PATH",
         about: "Lists the keys under a path. A key that ends with a slash is a folder.",
-        flags: &[Flag::new(
-            "detailed",
-            Kind::Bool,
-            "Also show the details of each key, if the server returns them.",
-        )],
+        flags: &[
+            AFTER,
+            Flag::new(
+                "detailed",
+                Kind::Bool,
+                "Also show the details of each key, if the server returns them.",
+            ),
+            LIMIT,
+        ],
         run: Some(list),
         ..Command::DEFAULT
     },
@@ -75,6 +80,25 @@ pub const COMMANDS: &[Command] = &[
         ..Command::DEFAULT
     },
 ];
+
+/// The flag `-after` of commands that list keys.
+pub const AFTER: Flag = Flag::new("after", Kind::Text, "List only the keys that sort after this one.");
+/// The flag `-limit` of commands that list keys.
+pub const LIMIT: Flag = Flag::new("limit", Kind::Int, "Maximum number of keys to list.");
+
+/// Lists the keys at an API path that the flags `-after` and `-limit` select.
+pub fn list_page(
+    invocation: &mut Invocation<'_, '_>,
+    session: &Session,
+    path: &str,
+) -> Result<Option<Secret>, i32> {
+    let limit = invocation.flags.int("limit").map(|limit| limit.to_string());
+    let mut query = vec![("list", "true")];
+    query.extend(invocation.flags.text("after").map(|after| ("after", after)));
+    query.extend(limit.as_deref().map(|limit| ("limit", limit)));
+    let response = session.read(path, &query);
+    response.map_err(|error| invocation.report_api_error(&format!("Error listing {path}"), &error))
+}
 
 /// Removes surrounding spaces and slashes from the path of a mount, policy or audit device.
 pub fn trim_path(path: &str) -> &str {
@@ -196,9 +220,7 @@ fn list(invocation: &mut Invocation<'_, '_>) -> Outcome {
     invocation.expect_args(1)?;
     let path = secret_path(&invocation.args[0]);
     let session = invocation.session()?;
-    let response = session.list(&path);
-    let response =
-        response.map_err(|error| invocation.report_api_error(&format!("Error listing {path}"), &error))?;
+    let response = list_page(invocation, &session, &path)?;
     let detailed = invocation.flags.bool("detailed");
     let (ui, format) = invocation.printer();
     if detailed

@@ -11,6 +11,7 @@ use crate::{
         error::ApiError,
         fields::{Fields, integer},
         json,
+        page::Page,
         path::segments,
         request::Operation::{self, Delete, List, Patch, Read, Update},
         response::{KvVersion, Logical, ResponseBody},
@@ -49,7 +50,9 @@ static DESCRIPTION: Description = Description {
             Key::new(request).change_versions(Change::Destroy, txn)
         }),
         route("metadata/*", &[Read], &[], |request, txn| Key::new(request).read_metadata(txn)),
-        route("metadata/*", &[List], &[], |request, txn| Key::new(request).list(txn)),
+        route("metadata/*", &[List], &[], |request, txn| {
+            Key::new(request).list(&request.original.page()?, txn)
+        }),
         route("metadata/*", &[Update], METADATA_FIELDS, |request, txn| {
             Key::new(request).write_metadata(false, txn)
         }),
@@ -191,12 +194,12 @@ impl<'a> Key<'a> {
         Metadata::load(self.location, &self.segments, txn)
     }
 
-    fn list(&self, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+    fn list(&self, page: &Page, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
         let mut folder = vec!["m"];
         folder.extend_from_slice(&self.segments);
-        let mut names = txn.list(self.location.records, &folder)?;
+        let mut names = txn.list_page(self.location.records, &folder, page)?;
         if let Some(v1) = self.location.v1 {
-            names.extend(txn.list(v1.mount, &self.segments)?);
+            names.extend(txn.list_page(v1.mount, &self.segments, page)?);
             names.sort_unstable();
             names.dedup();
         }

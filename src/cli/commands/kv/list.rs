@@ -1,6 +1,6 @@
 //! `kv list`.
 
-use super::super::logical::print_list;
+use super::super::logical::{list_page, print_list};
 use super::mount::SecretLocation;
 use crate::cli::{Invocation, Outcome};
 
@@ -12,8 +12,6 @@ pub fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
     let session = invocation.session()?;
     let location = SecretLocation::resolve(invocation, &session)?;
     let path = location.path("metadata");
-    let response = session.list(&path);
-    let response =
-        response.map_err(|error| invocation.report_api_error(&format!("Error listing {path}"), &error))?;
+    let response = list_page(invocation, &session, &path)?;
     Ok(print_list(invocation, response, &path))
 }

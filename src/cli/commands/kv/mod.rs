@@ -12,6 +12,7 @@ mod put;
 mod rollback;
 mod versions;
 
+use super::logical::{AFTER, LIMIT};
 use crate::cli::flags::{Flag, Kind};
 use crate::cli::{Command, FIELD};
 
@@ -114,7 +115,7 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "Lists secrets",
         arguments: "[options] [PREFIX]",
         about: "Lists the secrets under a prefix. A name that ends with a slash is a folder.",
-        flags: &[MOUNT],
+        flags: &[AFTER, LIMIT, MOUNT],
         run: Some(list::run),
         ..Command::DEFAULT
     },
