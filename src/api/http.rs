@@ -64,7 +64,7 @@ const LONG_PARSE_BYTES: usize = 256 << 10;
 
 /// The address and the TLS certificates of a connection's client.
 pub(super) struct ClientInfo {
-    /// The address of the peer. `None` for a Unix socket.
+    /// The address of the peer, or the one in its PROXY header. `None` for a Unix socket.
     pub address: Option<SocketAddr>,
     /// The address as a string, as it appears in requests.
     pub address_text: String,

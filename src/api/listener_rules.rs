@@ -8,7 +8,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use crate::{
     config::{
         AllowList, DEFAULT_MAX_REQUEST_DURATION, DEFAULT_MAX_REQUEST_SIZE_BYTES, HttpTimeouts,
-        KeyHolderRestrictions, ListenerMetrics, StatusHeaders, XForwardedFor,
+        KeyHolderRestrictions, ListenerMetrics, ProxyProtocol, StatusHeaders, XForwardedFor,
     },
     logical::error::ApiError,
 };
@@ -29,6 +29,8 @@ pub struct ListenerRules {
     pub max_connections: usize,
     /// The proxies whose `X-Forwarded-For` is trusted.
     pub x_forwarded_for: XForwardedFor,
+    /// Settings of the PROXY protocol. `None` if the listener does not accept it.
+    pub proxy_protocol: Option<ProxyProtocol>,
     /// Allow list for client addresses, unless the cluster has one that this node can read.
     pub clients: AllowList,
     /// Whether to refuse requests without `X-Vault-Request: true`.
@@ -56,6 +58,7 @@ impl Default for ListenerRules {
             timeouts: HttpTimeouts::default(),
             max_connections: MAX_CONNECTIONS,
             x_forwarded_for: XForwardedFor::default(),
+            proxy_protocol: None,
             clients: AllowList::default(),
             require_request_header: false,
             metrics: ListenerMetrics::default(),

@@ -21,6 +21,7 @@ mod drain_body;
 mod envelope;
 mod http;
 mod listener_rules;
+mod proxy_protocol;
 mod request_head;
 mod send_buffer;
 pub mod status;
@@ -142,7 +143,7 @@ pub async fn serve(
 ) -> io::Result<ShutdownOutcome> {
     let acceptor = Acceptor::new(socket)?;
     let timeouts = rules.timeouts;
-    let limits = ConnectionLimits::new(Arc::clone(&rules));
+    let limits = Arc::new(ConnectionLimits::new(Arc::clone(&rules)));
     let state = ListenerState::new(core, rules);
     let handler: Handler = Arc::new(move |request| Box::pin(answer(state.clone(), request)));
     let mut connections = JoinSet::new();
@@ -156,14 +157,14 @@ pub async fn serve(
         while connections.try_join_next().is_some() {}
         match accepted {
             Ok(accepted) => {
-                let Some(permits) = limits.try_acquire(&accepted, tls.is_some()) else { continue };
+                let Some(permits) = limits.admit(&accepted, tls.is_some()) else { continue };
                 let (handler, stop) = (Arc::clone(&handler), stop.clone());
                 let context = ConnectionContext { handler, timeouts, stop, address: permits.address };
-                let tls = tls.clone();
+                let (tls, limits) = (tls.clone(), Arc::clone(&limits));
                 connections.spawn(async move {
                     match accepted {
                         Accepted::Tcp(stream, address) => {
-                            serve_connection(stream, address, tls, permits, context).await;
+                            serve_connection(stream, address, tls, &limits, permits, context).await;
                         }
                         Accepted::Unix(stream) => {
                             let client = ClientInfo::new(None, None);
@@ -217,17 +218,27 @@ impl ConnectionLimits {
         }
     }
 
-    /// Returns permits for a new connection, or `None` if a limit is reached.
+    /// Returns permits for a new connection, or `None` if it must be closed.
+    fn admit(&self, accepted: &Accepted, tls: bool) -> Option<ConnectionPermits> {
+        let Accepted::Tcp(_, peer) = accepted else { return self.try_acquire(None, tls) };
+        match &self.rules.proxy_protocol {
+            // The limits of the client's address apply after the header has arrived.
+            Some(settings) if settings.trusts(peer.ip()) => self.try_acquire(None, tls),
+            Some(settings) if settings.deny_unauthorized => {
+                let problem = "closed a connection: the peer is not in proxy_protocol_authorized_addrs";
+                proxy_protocol::report(*peer, problem);
+                None
+            }
+            _ => self.try_acquire(Some(peer.ip()), tls),
+        }
+    }
+
+    /// Returns permits for a connection from this address, or `None` if a limit is reached.
     ///
     /// The connection is refused at once, because waiting connections of one address would fill the
     /// kernel's queue for all others.
-    fn try_acquire(&self, accepted: &Accepted, tls: bool) -> Option<ConnectionPermits> {
-        let address = match accepted {
-            Accepted::Tcp(_, address) => {
-                Some(address.ip()).filter(|address| !self.rules.is_trusted_proxy(*address))
-            }
-            Accepted::Unix(_) => None,
-        };
+    fn try_acquire(&self, address: Option<IpAddr>, tls: bool) -> Option<ConnectionPermits> {
+        let address = address.filter(|address| !self.rules.is_trusted_proxy(*address));
         let take = || {
             let handshake = tls.then(|| self.handshakes.try_acquire(address, 1)).transpose()?;
             Ok::<_, keystead_limits::LimitReached>(ConnectionPermits {
@@ -296,20 +307,30 @@ async fn accept(acceptor: &Acceptor) -> io::Result<Accepted> {
 }
 
 async fn serve_connection(
-    stream: TcpStream,
-    address: SocketAddr,
+    mut stream: TcpStream,
+    mut address: SocketAddr,
     tls: Option<TlsSource>,
+    limits: &ConnectionLimits,
     mut permits: ConnectionPermits,
-    context: ConnectionContext,
+    mut context: ConnectionContext,
 ) {
     // Responses are written at once, so Nagle's algorithm would only delay them.
     let _ = stream.set_nodelay(true);
-    let address = Some(address);
+    if let Some(settings) = &limits.rules.proxy_protocol {
+        let Some(client) = proxy_protocol::client_address(&mut stream, address, settings).await else {
+            return;
+        };
+        drop(permits);
+        let Some(of_client) = limits.try_acquire(Some(client.ip()), tls.is_some()) else { return };
+        (address, context.address) = (client, of_client.address);
+        permits = of_client;
+    }
+    let (peer, address) = (address, Some(address));
     let Some(tls) = tls else {
         let client = ClientInfo::new(address, None);
         return serve_http(stream, false, client, context).await;
     };
-    let handshake = timeout(HANDSHAKE_TIMEOUT, handshake(stream, tls())).await;
+    let handshake = timeout(HANDSHAKE_TIMEOUT, handshake(stream, peer, tls())).await;
     drop(permits.handshake.take());
     match handshake {
         Ok(Some(stream)) => {
@@ -328,6 +349,7 @@ async fn serve_connection(
 /// Vault.
 async fn handshake(
     mut stream: TcpStream,
+    peer: SocketAddr,
     config: Arc<rustls::ServerConfig>,
 ) -> Option<tokio_rustls::server::TlsStream<TcpStream>> {
     const HANDSHAKE_RECORD: u8 = 0x16;
@@ -343,6 +365,13 @@ async fn handshake(
             let _ = stream.try_read(&mut discarded);
             let _ = stream.write_all(PLAIN).await;
             let _ = stream.shutdown().await;
+            return None;
+        }
+        Ok(1) if first[0] == b'\r' => {
+            proxy_protocol::report(
+                peer,
+                "closed a connection with a PROXY header: set proxy_protocol_behavior",
+            );
             return None;
         }
         _ => return None,
@@ -448,6 +477,8 @@ where
 mod bad_input_tests;
 #[cfg(test)]
 mod listener_rules_tests;
+#[cfg(test)]
+mod proxy_protocol_tests;
 #[cfg(test)]
 mod send_buffer_tests;
 #[cfg(test)]

@@ -152,12 +152,9 @@ async fn the_client_certificate_is_part_of_the_request() {
         let (_stop, stopped) = watch::channel(false);
         let context =
             ConnectionContext { handler, timeouts: HttpTimeouts::default(), stop: stopped, address: None };
-        let permits = ConnectionPermits {
-            address: None,
-            _connection: FairSemaphore::new(1, 1).try_acquire(None, 1).unwrap(),
-            handshake: None,
-        };
-        serve_connection(stream, peer, Some(source), permits, context).await;
+        let limits = ConnectionLimits::new(Arc::default());
+        let permits = limits.try_acquire(None, true).unwrap();
+        serve_connection(stream, peer, Some(source), &limits, permits, context).await;
     });
     let config = ClientTls {
         skip_verify: true,

@@ -1,5 +1,6 @@
 //! The `listener` blocks: addresses and TLS settings of the API.
 
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -39,6 +40,8 @@ pub struct TcpListenerConfig {
     pub timeouts: HttpTimeouts,
     /// Trusted proxies.
     pub x_forwarded_for: XForwardedFor,
+    /// Settings of the PROXY protocol; `None` if the listener does not accept it.
+    pub proxy_protocol: Option<ProxyProtocol>,
     /// Allowed client addresses. A list that is set through the API overrides them.
     pub clients: AllowList,
     /// Additional response headers.
@@ -161,6 +164,23 @@ impl Default for XForwardedFor {
     }
 }
 
+/// Settings for the PROXY protocol, with which a load balancer reports the address of its client.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ProxyProtocol {
+    /// Addresses of trusted load balancers. The header of every other peer is ignored.
+    pub authorized: Vec<IpRange>,
+    /// Whether to close connections from all other addresses.
+    pub deny_unauthorized: bool,
+}
+
+impl ProxyProtocol {
+    /// Whether a peer with this address may report the address of a client.
+    #[must_use]
+    pub fn trusts(&self, peer: IpAddr) -> bool {
+        self.authorized.iter().any(|range| range.contains(peer.to_canonical()))
+    }
+}
+
 /// Additional headers for responses with a status or group of statuses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StatusHeaders {
@@ -202,6 +222,7 @@ impl TcpListenerConfig {
             require_request_header: false,
             timeouts: HttpTimeouts::default(),
             x_forwarded_for: XForwardedFor::default(),
+            proxy_protocol: None,
             clients: AllowList::default(),
             custom_response_headers: Vec::new(),
             metrics: ListenerMetrics::default(),
@@ -233,8 +254,8 @@ pub(super) const TCP_KEYS: Keys = &[
     ("http_read_timeout", Supported),
     ("http_write_timeout", Supported),
     ("http_idle_timeout", Supported),
-    ("proxy_protocol_behavior", NotYet),
-    ("proxy_protocol_authorized_addrs", NotYet),
+    ("proxy_protocol_behavior", Supported),
+    ("proxy_protocol_authorized_addrs", Supported),
     ("client_authorized_addrs", Supported),
     ("x_forwarded_for_authorized_addrs", Supported),
     ("x_forwarded_for_hop_skips", Supported),
@@ -348,6 +369,7 @@ fn tcp(block: &Block<'_>, warnings: &mut Vec<ConfigWarning>) -> Result<TcpListen
         require_request_header: section.boolean("require_request_header")?.unwrap_or(false),
         timeouts: timeouts(&section)?,
         x_forwarded_for: x_forwarded_for(&section)?,
+        proxy_protocol: proxy_protocol(&section, warnings)?,
         clients: clients(&section)?,
         custom_response_headers: custom_response_headers(&section)?,
         metrics: match section.block("telemetry")? {
@@ -482,17 +504,52 @@ fn timeouts(section: &Section<'_>) -> Result<HttpTimeouts, ConfigError> {
     })
 }
 
-fn x_forwarded_for(section: &Section<'_>) -> Result<XForwardedFor, ConfigError> {
-    let key = "x_forwarded_for_authorized_addrs";
-    let mut authorized = Vec::new();
-    for text in section.strings(key)? {
+fn ip_ranges(section: &Section<'_>, key: &str) -> Result<Vec<IpRange>, ConfigError> {
+    let parse = |text: &String| {
         let at = section.location(key).expect("a key whose value has just been read is there");
-        let range = IpRange::parse(&text)
-            .map_err(|reason| at.error(format!("{} {reason}", section.describe(key))))?;
-        authorized.push(range);
+        IpRange::parse(text).map_err(|reason| at.error(format!("{} {reason}", section.describe(key))))
+    };
+    section.strings(key)?.iter().map(parse).collect()
+}
+
+fn proxy_protocol(
+    section: &Section<'_>,
+    warnings: &mut Vec<ConfigWarning>,
+) -> Result<Option<ProxyProtocol>, ConfigError> {
+    let (key, addresses_key) = ("proxy_protocol_behavior", "proxy_protocol_authorized_addrs");
+    let authorized = ip_ranges(section, addresses_key)?;
+    let behavior = section.string(key)?.filter(|behavior| !behavior.is_empty());
+    let (Some(behavior), Some(at)) = (behavior, section.location(key)) else {
+        if let Some(at) = section.location(addresses_key).filter(|_| !authorized.is_empty()) {
+            warnings.push(at.warning(addresses_key, &format!("{addresses_key} has no effect without {key}")));
+        }
+        return Ok(None);
+    };
+    match (behavior.as_str(), authorized.is_empty()) {
+        ("use_always" | "allow_authorized" | "deny_unauthorized", false) => {}
+        // Vault trusts every peer then, so every client could choose its address.
+        ("use_always", true) => warnings.push(at.warning(
+            key,
+            &format!(
+                "client addresses in PROXY headers are ignored: list the load balancers in {addresses_key}"
+            ),
+        )),
+        ("allow_authorized" | "deny_unauthorized", true) => {
+            return Err(
+                at.error(format!("{key} set but no {addresses_key} value: list the load balancers there"))
+            );
+        }
+        _ => {
+            let values = "\"use_always\", \"allow_authorized\" or \"deny_unauthorized\"";
+            return Err(at.error(format!("{} must be {values}", section.describe(key))));
+        }
     }
+    Ok(Some(ProxyProtocol { authorized, deny_unauthorized: behavior == "deny_unauthorized" }))
+}
+
+fn x_forwarded_for(section: &Section<'_>) -> Result<XForwardedFor, ConfigError> {
     Ok(XForwardedFor {
-        authorized,
+        authorized: ip_ranges(section, "x_forwarded_for_authorized_addrs")?,
         hop_skips: section.unsigned("x_forwarded_for_hop_skips")?.unwrap_or(0),
         reject_not_authorized: section.boolean("x_forwarded_for_reject_not_authorized")?.unwrap_or(true),
         reject_not_present: section.boolean("x_forwarded_for_reject_not_present")?.unwrap_or(true),

@@ -47,7 +47,8 @@ pub use error::{ConfigError, ConfigWarning};
 pub use key_service::{AwsCredentials, AwsKmsConfig, TransitConfig};
 pub use listener::{
     DEFAULT_MAX_REQUEST_SIZE_BYTES, HttpTimeouts, KeyHolderRestrictions, ListenerConfig, ListenerMetrics,
-    ListenerTls, StatusHeaders, TcpListenerConfig, TlsVersion, UnixListenerConfig, XForwardedFor,
+    ListenerTls, ProxyProtocol, StatusHeaders, TcpListenerConfig, TlsVersion, UnixListenerConfig,
+    XForwardedFor,
 };
 pub use seal::{
     DEFAULT_KEY_LABEL, DEFAULT_SEAL_TIMEOUT, FileSealConfig, OaepHash, Pkcs11Config, SealStanza,

@@ -470,6 +470,31 @@ fn scalar_types_are_converted_as_in_vault() {
 }
 
 #[test]
+fn proxy_protocol_needs_authorized_addresses() {
+    let text = |behavior: &str, addresses: &str| {
+        with_listener(&format!(
+            " tls_disable = 1\n proxy_protocol_behavior = \"{behavior}\"\n \
+             proxy_protocol_authorized_addrs = \"{addresses}\""
+        ))
+    };
+    let trusts = |settings: &ProxyProtocol, last: u8| settings.trusts([10, 0, 0, last].into());
+    for (behavior, denies) in
+        [("use_always", false), ("allow_authorized", false), ("deny_unauthorized", true)]
+    {
+        let settings = tcp(&config(&text(behavior, "10.0.0.1"))).proxy_protocol.clone().unwrap();
+        assert!(trusts(&settings, 1) && !trusts(&settings, 2), "{behavior}");
+        assert_eq!(settings.deny_unauthorized, denies, "{behavior}");
+    }
+    for (behavior, addresses, warning) in [("use_always", "", "are ignored"), ("", "10.0.0.1", "no effect")] {
+        let config = config(&text(behavior, addresses));
+        assert!(!tcp(&config).proxy_protocol.as_ref().is_some_and(|settings| trusts(settings, 1)));
+        assert!(config.warnings.iter().any(|found| found.text.contains(warning)), "{warning}");
+    }
+    assert!(error(&text("allow_authorized", "")).contains("no proxy_protocol_authorized_addrs"));
+    assert!(error(&text("always", "10.0.0.1")).contains("must be \"use_always\""));
+}
+
+#[test]
 fn unauthenticated_access_is_disabled_by_default() {
     assert_eq!(config(&with_top("")).unauthenticated_access, UnauthenticatedAccess::default());
     let both = with_top("enable_unauthenticated_access = [\"generate-root\", \"rekey\"]");

@@ -115,6 +115,7 @@ fn rules(tcp: &TcpListenerConfig, server: &ServerConfig) -> Result<ListenerRules
         timeouts: tcp.timeouts,
         max_connections: max_connections(server),
         x_forwarded_for: tcp.x_forwarded_for.clone(),
+        proxy_protocol: tcp.proxy_protocol.clone(),
         clients: tcp.clients.clone(),
         require_request_header: tcp.require_request_header,
         metrics: tcp.metrics,
