@@ -1,11 +1,14 @@
 //! The text of audit entries, with the same fields as Vault's.
+//!
+//! `request.request_uri` is left out, because it would show the values of a query in plain text.
 
 use std::fmt::Write as _;
 
+use base64::{Engine as _, engine::general_purpose::STANDARD};
 use hmac::{Hmac, KeyInit, Mac};
 use keystead_raft::clock::wall_ms;
 use serde_json::{Map, Value};
-use sha2::Sha256;
+use sha2::{Digest as _, Sha256};
 
 use super::{AuditContext, settings::DeviceConfig};
 use crate::{
@@ -13,23 +16,29 @@ use crate::{
         error::ApiError,
         json,
         request::Request,
-        response::{Auth, Logical, ResponseBody, WrapInfo, text_to_map},
+        response::{Auth, Logical, ResponseBody, WrapInfo, map_to_text, text_to_map},
         time::rfc3339,
         uuid,
     },
     secret::SecretString,
+    state::mounts::{MountEntry, PLUGIN_VERSION},
     token::TokenRecord,
 };
 
-/// Maximum number of values in a request's data that are hashed one by one.
-///
-/// Each hash has 77 bytes, however short the value is. The data of a request with more values is
-/// recorded as a single hash.
-const MAX_VALUES: usize = 4_096;
-/// The same limit for requests without a valid token.
-///
-/// Their entries must not be much larger than the requests. A login has one to three values.
-const MAX_VALUES_WITHOUT_TOKEN: usize = 16;
+/// How much of a request's data an entry shows. Other data is recorded as a single hash.
+#[derive(Clone, Copy)]
+struct DataLimit {
+    /// Number of values. Each hash has 77 bytes, however short the value is.
+    values: usize,
+    /// Length of the names and of the counted values, after escaping.
+    bytes: usize,
+}
+
+const DATA_WITH_TOKEN: DataLimit = DataLimit { values: 4_096, bytes: 256 << 10 };
+/// Clients without a valid token must not fill the device. A login has one to three values.
+const DATA_WITHOUT_TOKEN: DataLimit = DataLimit { values: 16, bytes: 1 << 10 };
+/// Maximum length of a path, header or message in the entries of such a client, after escaping.
+const MAX_TEXT_BYTES_WITHOUT_TOKEN: usize = 400;
 
 /// The HMAC-SHA256 key with which an audit device hashes sensitive values.
 pub(super) struct Salt(Hmac<Sha256>);
@@ -60,15 +69,48 @@ pub(super) fn push_hex(out: &mut String, bytes: &[u8]) {
     }
 }
 
-/// Whether `value` has at most `left` values. Subtracts their number from `left`.
-fn fits(value: &Value, left: &mut usize) -> bool {
-    let Some(less) = left.checked_sub(1) else { return false };
-    *left = less;
-    match value {
-        Value::Array(items) => items.iter().all(|item| fits(item, left)),
-        Value::Object(map) => map.values().all(|item| fits(item, left)),
-        _ => true,
+impl DataLimit {
+    /// Whether a field is within the limit, which it reduces. `clear` makes its texts count, too.
+    fn take_field(&mut self, name: &str, value: &Value, clear: bool) -> bool {
+        self.take_text(name) && self.take_value(value, clear)
     }
+
+    fn take_value(&mut self, value: &Value, clear: bool) -> bool {
+        let Some(left) = self.values.checked_sub(1) else { return false };
+        self.values = left;
+        match value {
+            Value::Array(items) => items.iter().all(|item| self.take_value(item, clear)),
+            Value::Object(map) => map.iter().all(|(name, item)| self.take_field(name, item, clear)),
+            Value::String(text) if clear => self.take_text(text),
+            Value::Number(number) if clear => self.take_text(&number.to_string()),
+            _ => true,
+        }
+    }
+
+    fn take_text(&mut self, text: &str) -> bool {
+        let left = self.bytes.checked_sub(text.bytes().map(escaped_length).sum());
+        self.bytes = left.unwrap_or(0);
+        left.is_some()
+    }
+}
+
+/// Length of a byte of a string in [`JsonText`].
+fn escaped_length(byte: u8) -> usize {
+    match byte {
+        b'"' | b'\\' => 2,
+        ..0x20 | b'$' | b'`' => 6,
+        _ => 1,
+    }
+}
+
+/// Returns the longest start of a text that has at most `max` bytes after escaping.
+fn start_of(text: &str, max: usize) -> &str {
+    let mut length = 0;
+    let too_long = |(_, character): &(usize, char)| {
+        length += character.encode_utf8(&mut [0; 4]).bytes().map(escaped_length).sum::<usize>();
+        length > max
+    };
+    text.char_indices().find(too_long).map_or(text, |(end, _)| &text[..end])
 }
 
 /// JSON text under construction.
@@ -81,9 +123,7 @@ impl JsonText {
     fn string(&mut self, text: &str) {
         self.0.push('"');
         let mut rest = text;
-        while let Some(at) =
-            rest.bytes().position(|byte| byte < 0x20 || matches!(byte, b'"' | b'\\' | b'$' | b'`'))
-        {
+        while let Some(at) = rest.bytes().position(|byte| escaped_length(byte) > 1) {
             self.0.push_str(&rest[..at]);
             match rest.as_bytes()[at] {
                 b'"' => self.0.push_str("\\\""),
@@ -162,6 +202,12 @@ impl JsonText {
     }
 }
 
+/// The JSON objects that both entries of a request contain.
+pub(super) struct SharedText {
+    auth: String,
+    request: String,
+}
+
 /// Formats the entries of one audit device as JSON.
 pub(super) struct EntryFormatter<'a> {
     pub config: &'a DeviceConfig,
@@ -182,6 +228,18 @@ impl EntryFormatter<'_> {
 
     fn accessor(&self, out: &mut JsonText, text: &str) {
         if self.config.clear_accessors { out.string(text) } else { self.text(out, text) }
+    }
+
+    /// A text in plain that a client can influence.
+    ///
+    /// Without a valid token, a long text is recorded as its start, `...` and the hash of the whole.
+    fn plain(&self, out: &mut JsonText, context: &AuditContext, text: &str) {
+        let start = if context.token.is_some() { text } else { start_of(text, MAX_TEXT_BYTES_WITHOUT_TOKEN) };
+        if start.len() == text.len() {
+            out.string(text);
+        } else {
+            out.string(&format!("{start}...{}", self.salt.hash(text)));
+        }
     }
 
     /// A value with hashes in place of all texts and numbers. Field names and booleans are not
@@ -205,22 +263,29 @@ impl EntryFormatter<'_> {
     }
 
     /// Returns the JSON fields `auth` and `request`, which both entries of a request contain.
-    pub fn shared_text(&self, context: &AuditContext, request: &Request) -> String {
-        let mut out = JsonText(String::with_capacity(1_536));
-        // The caller writes this after other fields.
-        out.0.push_str(",\"auth\":{");
-        if let (Some(record), Some(token)) = (&context.token, &request.token) {
-            self.token(&mut out, record, token);
-        }
-        out.0.push_str("},\"request\":{");
-        self.request(&mut out, context, request);
-        out.0.push('}');
-        out.0
+    pub fn shared_text(&self, context: &AuditContext, request: &Request) -> SharedText {
+        let mut auth = JsonText(String::with_capacity(768));
+        auth.braces(|out| {
+            if let (Some(record), Some(token)) = (&context.token, &request.token) {
+                self.token(out, record, token);
+            }
+            if context.token.is_some() || context.allowed {
+                out.object("policy_results", |out| policy_results(out, context));
+            }
+            if context.token.is_none() && context.allowed {
+                out.field("token_type", "default");
+            }
+        });
+        let mut fields = JsonText(String::with_capacity(1_024));
+        fields.braces(|out| self.request(out, context, request));
+        SharedText { auth: auth.0, request: fields.0 }
     }
 
     fn token(&self, out: &mut JsonText, record: &TokenRecord, token: &SecretString) {
-        out.name("accessor");
-        self.accessor(out, &record.accessor);
+        if !record.accessor.is_empty() {
+            out.name("accessor");
+            self.accessor(out, &record.accessor);
+        }
         out.name("client_token");
         self.text(out, token.expose());
         out.field("display_name", &record.display_name);
@@ -231,59 +296,46 @@ impl EntryFormatter<'_> {
             out.object("metadata", |out| record.meta.iter().for_each(|(name, value)| out.field(name, value)));
         }
         out.strings("policies", &record.policies);
+        if record.uses_left > 0 {
+            out.number("remaining_uses", record.uses_left);
+        }
         out.field("token_issue_time", &rfc3339(record.created_ms));
         out.strings("token_policies", &record.policies);
-        out.number("token_ttl", record.creation_ttl_s);
+        if record.creation_ttl_s > 0 {
+            out.number("token_ttl", record.creation_ttl_s);
+        }
         out.field("token_type", record.token_type.name());
     }
 
     fn request(&self, out: &mut JsonText, context: &AuditContext, request: &Request) {
+        if let Some(record) = &context.token {
+            out.field("client_id", &client_id(record));
+        }
         if let Some(token) = &request.token {
             out.name("client_token");
-            self.text(out, token.expose());
+            if self.config.log_raw {
+                self.plain(out, context, token.expose())
+            } else {
+                self.text(out, token.expose())
+            }
         }
-        if let Some(record) = &context.token {
+        if let Some(record) = context.token.as_ref().filter(|record| !record.accessor.is_empty()) {
             out.name("client_token_accessor");
             self.accessor(out, &record.accessor);
         }
         out.field("id", &uuid::format(&request.id.0));
-        let recorded = |name: &String| context.table.headers.get(name);
-        let headers = request.headers.iter();
-        let mut headers = headers.filter_map(|(name, value)| Some((name, value, recorded(name)?))).peekable();
-        if headers.peek().is_some() {
-            out.object("headers", |out| {
-                for (name, value, hmac) in headers {
-                    out.name(name);
-                    out.0.push('[');
-                    if *hmac {
-                        self.text(out, value)
-                    } else {
-                        out.string(value)
-                    }
-                    out.0.push(']');
-                }
-            });
-        }
-        let mount = context.mount(request);
+        self.headers(out, context, request);
         if !request.data.is_empty() {
-            let clear = mount.and_then(|mount| mount.name_lists.get("audit_non_hmac_request_keys"));
-            let clear = clear.map_or(&[][..], Vec::as_slice);
-            let mut left = if context.token.is_some() { MAX_VALUES } else { MAX_VALUES_WITHOUT_TOKEN };
-            if self.config.log_raw || request.data.values().all(|value| fits(value, &mut left)) {
-                out.object("data", |out| self.fields(out, &request.data, clear));
-            } else {
-                out.name("data");
-                self.hashed(out, &Value::Object(request.data.clone()).to_string());
-            }
+            out.name("data");
+            self.request_data(out, context, request);
         }
-        if let Some(mount) = mount {
-            out.field("mount_accessor", &mount.accessor);
-            out.field("mount_point", &mount.path);
-            out.field("mount_type", &mount.type_name);
+        if let Some(mount) = context.mount(request) {
+            mount_fields(out, mount, "mount_running_version");
         }
         out.object("namespace", |out| out.field("id", "root"));
         out.field("operation", if context.creates { "create" } else { request.operation.name() });
-        out.field("path", request.path.as_str());
+        out.name("path");
+        self.plain(out, context, request.path.as_str());
         let (address, port) = match request.client_address.rsplit_once(':') {
             Some((address, port)) => (address.trim_matches(['[', ']']), port.parse::<u16>().unwrap_or(0)),
             None => (request.client_address.as_str(), 0),
@@ -295,53 +347,132 @@ impl EntryFormatter<'_> {
         }
     }
 
+    fn headers(&self, out: &mut JsonText, context: &AuditContext, request: &Request) {
+        let recorded = |name: &str| context.table.recorded_headers().find(|(known, _)| *known == name);
+        let headers = request.headers.iter();
+        let mut headers = headers.filter_map(|(name, value)| Some((recorded(name)?, value))).peekable();
+        if headers.peek().is_none() {
+            return;
+        }
+        out.object("headers", |out| {
+            for ((name, hmac), value) in headers {
+                out.name(name);
+                out.0.push('[');
+                if hmac && !self.config.log_raw {
+                    self.text(out, value)
+                } else {
+                    self.plain(out, context, value)
+                }
+                out.0.push(']');
+            }
+        });
+    }
+
+    /// The fields of a request, or one hash of all of them if they would make the entry long.
+    fn request_data(&self, out: &mut JsonText, context: &AuditContext, request: &Request) {
+        let clear =
+            context.mount(request).and_then(|mount| mount.name_lists.get("audit_non_hmac_request_keys"));
+        let clear = clear.map_or(&[][..], Vec::as_slice);
+        let (log_raw, mut fields) = (self.config.log_raw, request.data.iter());
+        let fits = if context.token.is_some() {
+            let mut limit = DATA_WITH_TOKEN;
+            log_raw || fields.all(|(name, value)| limit.take_field(name, value, false))
+        } else {
+            let mut limit = DATA_WITHOUT_TOKEN;
+            fields.all(|(name, value)| limit.take_field(name, value, log_raw || clear.contains(name)))
+        };
+        if fits {
+            out.braces(|out| self.fields(out, &request.data, clear));
+        } else {
+            self.hashed(out, SecretString::new(map_to_text(&request.data)).expose());
+        }
+    }
+
     /// Returns the entry that is written before a request is executed.
     ///
     /// `refused` is the reason if the request is not executed.
-    pub fn request_entry(&self, shared_text: &str, refused: Option<&ApiError>) -> String {
-        self.entry("request", refused, shared_text, "")
+    pub fn request_entry(
+        &self,
+        shared: &SharedText,
+        context: &AuditContext,
+        refused: Option<&ApiError>,
+    ) -> String {
+        self.entry("request", context, refused, &shared.auth, &shared.request).0
     }
 
     /// Returns the entry that is written after a request, with its response.
+    ///
+    /// `issued` is the record of the token in the response, if it has one.
     pub fn response_entry(
         &self,
-        shared_text: &str,
+        shared: &SharedText,
         context: &AuditContext,
         request: &Request,
         result: &Result<ResponseBody, ApiError>,
+        issued: Option<&TokenRecord>,
     ) -> String {
-        let body = match result {
-            Err(error) => return self.entry("response", Some(error), shared_text, ""),
-            Ok(body) => body,
-        };
+        let token = result.as_ref().ok().and_then(ResponseBody::token).map(|auth| {
+            let mut out = JsonText(String::with_capacity(512));
+            out.braces(|out| self.auth(out, auth, issued));
+            out.0
+        });
+        // The entry of a login names the client by its new token.
+        let auth = token.as_ref().filter(|_| context.token.is_none()).unwrap_or(&shared.auth);
+        // As in Vault, a missing secret or an empty list is no error.
+        let error = result.as_ref().err().filter(|error| **error != ApiError::NotFound);
+        let mut out = self.entry("response", context, error, auth, &shared.request);
         let mount = context.mount(request);
         let clear = mount.and_then(|mount| mount.name_lists.get("audit_non_hmac_response_keys"));
-        let clear = clear.map_or(&[][..], Vec::as_slice);
-        let mut out = JsonText(String::with_capacity(700));
-        out.0.push_str(",\"response\":");
-        out.braces(|out| self.response(out, body, clear));
-        self.entry("response", None, shared_text, &out.0)
+        out.object("response", |out| {
+            if let Some(token) = &token {
+                out.name("auth");
+                out.0.push_str(token);
+            }
+            if let Ok(body) = result {
+                self.response(out, context, body, clear.map_or(&[][..], Vec::as_slice));
+            }
+            if let Some(error) = error {
+                out.object("data", |out| {
+                    out.name("error");
+                    self.hashed(out, &error.to_string());
+                });
+            }
+            if let Some(mount) = mount {
+                mount_fields(out, mount, "mount_running_plugin_version");
+            }
+        });
+        out.0
     }
 
-    /// An entry without the end of its line, which the chain adds.
-    fn entry(&self, kind: &str, error: Option<&ApiError>, shared_text: &str, response: &str) -> String {
-        let mut out = JsonText(String::with_capacity(shared_text.len() + response.len() + 128));
+    /// The start of an entry. `auth` and `request` are JSON objects. The chain ends the line.
+    fn entry(
+        &self,
+        kind: &str,
+        context: &AuditContext,
+        error: Option<&ApiError>,
+        auth: &str,
+        request: &str,
+    ) -> JsonText {
+        let mut out = JsonText(String::with_capacity(auth.len() + request.len() + 1_024));
         out.0.push_str(self.prefix);
         out.0.push('{');
         out.field("time", &rfc3339(wall_ms()));
         out.field("type", kind);
         if let Some(error) = error {
-            out.field("error", &error.to_string());
+            out.name("error");
+            self.plain(&mut out, context, &error.to_string());
         }
-        out.0.push_str(shared_text);
-        out.0.push_str(response);
-        out.0
+        for (name, object) in [("auth", auth), ("request", request)] {
+            out.name(name);
+            out.0.push_str(object);
+        }
+        out
     }
 
-    fn response(&self, out: &mut JsonText, body: &ResponseBody, clear: &[String]) {
+    fn response(&self, out: &mut JsonText, context: &AuditContext, body: &ResponseBody, clear: &[String]) {
         match body {
             ResponseBody::Logical(logical) | ResponseBody::NotFound(logical) => {
-                self.logical(out, logical, clear)
+                self.logical(out, context, logical, clear)
             }
             ResponseBody::KvVersion(secret) => {
                 let mut data = text_to_map(secret.text.expose()).unwrap_or_default();
@@ -364,10 +495,7 @@ impl EntryFormatter<'_> {
         }
     }
 
-    fn logical(&self, out: &mut JsonText, logical: &Logical, clear: &[String]) {
-        if let Some(auth) = &logical.auth {
-            out.object("auth", |out| self.auth(out, auth));
-        }
+    fn logical(&self, out: &mut JsonText, context: &AuditContext, logical: &Logical, clear: &[String]) {
         if let Some(data) = &logical.data {
             out.object("data", |out| {
                 for (name, value) in data {
@@ -382,10 +510,11 @@ impl EntryFormatter<'_> {
             });
         }
         if !logical.warnings.is_empty() {
-            out.strings("warnings", &logical.warnings);
+            out.name("warnings");
+            out.items(logical.warnings.iter(), |out, warning| self.plain(out, context, warning));
         }
         if let Some(wrap) = &logical.wrap_info {
-            out.object("wrap_info", |out| self.wrap_info(out, wrap));
+            out.object("wrap_info", |out| self.wrap_info(out, context, wrap));
         }
     }
 
@@ -394,13 +523,25 @@ impl EntryFormatter<'_> {
         self.config.elide_lists && matches!(name, "keys" | "key_info")
     }
 
-    fn auth(&self, out: &mut JsonText, auth: &Auth) {
-        out.name("accessor");
-        self.accessor(out, &auth.accessor);
+    fn auth(&self, out: &mut JsonText, auth: &Auth, record: Option<&TokenRecord>) {
+        if !auth.accessor.is_empty() {
+            out.name("accessor");
+            self.accessor(out, &auth.accessor);
+        }
         out.name("client_token");
         self.text(out, auth.client_token.expose());
+        if let Some(record) = record {
+            out.field("display_name", &record.display_name);
+            out.field("token_issue_time", &rfc3339(record.created_ms));
+        }
+        if !auth.entity_id.is_empty() {
+            out.field("entity_id", &auth.entity_id);
+        }
         if let Some(metadata) = &auth.metadata {
             out.object("metadata", |out| metadata.iter().for_each(|(name, value)| out.field(name, value)));
+        }
+        if auth.num_uses > 0 {
+            out.number("num_uses", auth.num_uses);
         }
         out.strings("policies", &auth.policies);
         out.strings("token_policies", &auth.token_policies);
@@ -408,13 +549,50 @@ impl EntryFormatter<'_> {
         out.field("token_type", &auth.token_type);
     }
 
-    fn wrap_info(&self, out: &mut JsonText, wrap: &WrapInfo) {
+    fn wrap_info(&self, out: &mut JsonText, context: &AuditContext, wrap: &WrapInfo) {
         out.name("accessor");
         self.accessor(out, &wrap.accessor);
-        out.field("creation_path", &wrap.creation_path);
+        out.name("creation_path");
+        self.plain(out, context, &wrap.creation_path);
         out.field("creation_time", &wrap.creation_time);
         out.name("token");
         self.text(out, wrap.token.expose());
         out.number("ttl", wrap.ttl);
+        if !wrap.wrapped_accessor.is_empty() {
+            out.name("wrapped_accessor");
+            self.accessor(out, &wrap.wrapped_accessor);
+        }
     }
+}
+
+fn policy_results(out: &mut JsonText, context: &AuditContext) {
+    out.name("allowed");
+    out.display(context.allowed);
+    if !context.granting_policies.is_empty() {
+        out.name("granting_policies");
+        out.items(context.granting_policies.iter(), |out, name| {
+            out.braces(|out| {
+                out.field("name", name);
+                out.field("namespace_id", "root");
+                out.field("type", "acl");
+            });
+        });
+    }
+}
+
+/// Describes a mount. Vault has different names for its version in requests and responses.
+fn mount_fields(out: &mut JsonText, mount: &MountEntry, version_name: &str) {
+    out.field("mount_accessor", &mount.accessor);
+    out.field("mount_class", if mount.is_auth() { "auth" } else { "secret" });
+    out.field("mount_point", &mount.path);
+    out.field(version_name, PLUGIN_VERSION);
+    out.field("mount_type", &mount.type_name);
+}
+
+/// Vault's id of a client: the id of its entity, or else a hash of its policies and namespace.
+fn client_id(record: &TokenRecord) -> String {
+    if !record.entity_id.is_empty() {
+        return record.entity_id.clone();
+    }
+    STANDARD.encode(Sha256::digest(format!("{}\0root", record.policies.join("\x7f"))))
 }

@@ -20,6 +20,8 @@ mod settings;
 mod sink;
 
 #[cfg(test)]
+mod entry_tests;
+#[cfg(test)]
 mod tests;
 
 use std::{
@@ -38,10 +40,12 @@ pub use crate::config::AuditDeviceKind as DeviceKind;
 
 use crate::{
     logical::{error::ApiError, request::Request, response::ResponseBody},
+    secret::SecretString,
     state::mounts::{MountEntry, MountTable},
     token::TokenRecord,
 };
 use device::Device;
+use entry::SharedText;
 use queue::Ack;
 
 /// How long a request waits until a device has written its entry.
@@ -77,6 +81,10 @@ pub struct AuditContext {
     pub token: Option<Arc<TokenRecord>>,
     /// Whether the request writes to a path that does not exist yet.
     pub creates: bool,
+    /// Whether the request is permitted.
+    pub allowed: bool,
+    /// The policies that grant the capability that the request needs.
+    pub granting_policies: Vec<String>,
     /// The mount table that the request sees.
     pub mounts: Arc<MountTable>,
     /// The enabled devices and the recorded headers.
@@ -108,7 +116,7 @@ struct AuditedRequest {
     context: AuditContext,
     devices: Arc<[Arc<Device>]>,
     /// For each device, the text that both entries of the request contain.
-    shared_text: Vec<String>,
+    shared_text: Vec<SharedText>,
 }
 
 /// Makes the devices write a request's first entry when it is dropped.
@@ -245,7 +253,7 @@ impl Broker {
         for device in devices.iter() {
             let formatter = device.formatter();
             let text = formatter.shared_text(&context, request);
-            let entry = formatter.request_entry(&text, refused);
+            let entry = formatter.request_entry(&text, &context, refused);
             device.submit(entry, context.log_index, Some(Arc::clone(&ack)));
             shared_text.push(text);
         }
@@ -256,27 +264,33 @@ impl Broker {
 
     /// Queues the second audit entry of a request, which contains the response.
     ///
-    /// Does nothing for a request without a first entry.
+    /// Does nothing for a request without a first entry. `find_token` returns the record of a token
+    /// in the response.
     pub fn record_response(
         &self,
         request: &Request,
         audit: &RequestAudit,
         result: &Result<ResponseBody, ApiError>,
+        find_token: impl FnOnce(&SecretString) -> Option<Arc<TokenRecord>>,
     ) {
         let (recorded, index) = {
             let state = audit.0.lock();
             (state.recorded.clone(), state.index)
         };
         let Some(AuditedRequest { context, devices, shared_text }) = recorded.as_deref() else { return };
+        let issued = result.as_ref().ok().and_then(ResponseBody::token);
+        let issued = issued.and_then(|auth| find_token(&auth.client_token));
         // The request itself may have enabled or disabled a device.
         let current = Arc::clone(&self.state.lock().devices);
         for device in current.iter() {
             let formatter = device.formatter();
             let entry = match devices.iter().position(|known| Arc::ptr_eq(known, device)) {
-                Some(at) => formatter.response_entry(&shared_text[at], context, request, result),
+                Some(at) => {
+                    formatter.response_entry(&shared_text[at], context, request, result, issued.as_deref())
+                }
                 None => {
                     let text = formatter.shared_text(context, request);
-                    formatter.response_entry(&text, context, request, result)
+                    formatter.response_entry(&text, context, request, result, issued.as_deref())
                 }
             };
             device.submit(entry, index.unwrap_or(context.log_index), None);

@@ -28,6 +28,8 @@ pub const AUDIT_PATH: [&str; 1] = ["audit"];
 const MAX_DEVICES: usize = 16;
 /// Maximum number of recorded headers.
 const MAX_HEADERS: usize = 64;
+/// Headers that are always recorded, as in Vault. In plain text, unless they are configured.
+const DEFAULT_HEADERS: [&str; 3] = ["correlation-id", "user-agent", "x-correlation-id"];
 /// Maximum number of boots of a device whose chain heads are stored, for each node.
 const MAX_BOOTS: usize = 512;
 
@@ -105,6 +107,13 @@ impl AuditTable {
     /// [`ApiError::TooLarge`].
     pub fn encode(&self) -> Result<Vec<u8>, ApiError> {
         codec::encode(self)
+    }
+
+    /// Returns the names of all recorded headers, and whether their values are hashed.
+    pub fn recorded_headers(&self) -> impl Iterator<Item = (&str, bool)> {
+        let defaults = DEFAULT_HEADERS.into_iter().filter(|name| !self.headers.contains_key(*name));
+        let configured = self.headers.iter().map(|(name, hmac)| (name.as_str(), *hmac));
+        configured.chain(defaults.map(|name| (name, false)))
     }
 
     fn load(txn: &mut Transaction) -> Result<Self, ApiError> {
@@ -349,17 +358,17 @@ pub(crate) fn handle_request_headers(
 ) -> Result<ResponseBody, ApiError> {
     let name = request.path.as_str().strip_prefix("sys/config/auditing/request-headers/").unwrap_or_default();
     let mut table = AuditTable::load(txn)?;
-    let to_json = |(name, hmac): (&String, &bool)| (name.clone(), json!({ "hmac": hmac }));
+    let to_json = |(name, hmac): (&str, bool)| (name.to_owned(), json!({ "hmac": hmac }));
     match request.operation {
         Operation::Read if name.is_empty() => {
-            let all: Map<String, Value> = table.headers.iter().map(to_json).collect();
+            let all: Map<String, Value> = table.recorded_headers().map(to_json).collect();
             Ok(ResponseBody::data_and_top_level(Map::from_iter([("headers".to_owned(), all.into())])))
         }
         // Terraform's provider expects the name as it was sent, and this error message.
-        Operation::Read => match table.headers.get(name) {
-            Some(hmac) => {
+        Operation::Read => match table.recorded_headers().find(|(known, _)| *known == name) {
+            Some((_, hmac)) => {
                 let asked = segments(request.path.sent()).last().unwrap_or(name);
-                Ok(ResponseBody::data_and_top_level(Map::from_iter([to_json((&asked.to_owned(), hmac))])))
+                Ok(ResponseBody::data_and_top_level(Map::from_iter([to_json((asked, hmac))])))
             }
             None => Err(ApiError::invalid("Could not find header in config")),
         },

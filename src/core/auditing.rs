@@ -22,8 +22,9 @@ use crate::{
         },
         response::ResponseBody,
     },
+    secret::SecretString,
     state::transaction::Transaction,
-    token::Unsealed,
+    token::{Unsealed, find_by_token},
 };
 
 /// The endpoints of audit devices, such as `sys/audit`.
@@ -150,7 +151,16 @@ impl UncheckedCall<'_> {
             Caller::Anonymous => None,
         };
         let mounts = core.mounts.table(&unsealed.barrier, txn)?;
-        let audited = AuditContext { token, creates, mounts, table, log_index: txn.start_index() };
+        let allowed = refused.is_none();
+        let granting_policies = match token.as_ref().filter(|_| allowed) {
+            Some(record) => {
+                let acl = core.policies.acl(record, &unsealed.barrier, txn)?;
+                acl.granting_policies(&request.path, request.operation, creates)
+            }
+            None => Vec::new(),
+        };
+        let log_index = txn.start_index();
+        let audited = AuditContext { token, creates, allowed, granting_policies, mounts, table, log_index };
         core.audit.record_request(audited, request, &context.audit, refused);
         Ok(())
     }
@@ -167,10 +177,14 @@ impl Core {
     ///
     /// Of several headers with the same name, only the first counts.
     pub(crate) fn copy_audited_headers(&self, request: &mut Request, headers: &http::HeaderMap) {
-        let Some(Some(table)) = self.audit_table.cached() else { return };
-        for name in table.headers.keys() {
+        // If the table cannot be read, the request fails later with the reason.
+        let table = self.cached_record(&self.audit_table).ok().flatten();
+        let Some(table) = table.filter(|table| !table.devices.is_empty()) else { return };
+        for (name, _) in table.recorded_headers() {
             if let Some(value) = headers.get(name) {
-                request.headers.push((name.clone(), String::from_utf8_lossy(value.as_bytes()).into_owned()));
+                request
+                    .headers
+                    .push((name.to_owned(), String::from_utf8_lossy(value.as_bytes()).into_owned()));
             }
         }
     }
@@ -184,7 +198,13 @@ impl Core {
         context: &RequestContext,
         result: &Result<ResponseBody, ApiError>,
     ) {
-        self.audit.record_response(request, &context.audit, result);
+        // The entry must be written in any case. Without the record, it lacks the token's name.
+        let find_token = |token: &SecretString| {
+            let (unsealed, replica) = self.open().ok()?;
+            let mut txn = Transaction::new(Arc::clone(&unsealed.barrier), replica.state(), 0);
+            find_by_token(token, &unsealed, &mut txn).ok().flatten()
+        };
+        self.audit.record_response(request, &context.audit, result, find_token);
     }
 
     /// Stores the newest MAC of each audit device's hash chain in the vault, for `audit verify`.

@@ -292,6 +292,14 @@ impl ResponseBody {
         Ok(Self::data(data))
     }
 
+    /// Returns the token that was created or renewed, if the response has one.
+    pub fn token(&self) -> Option<&Auth> {
+        match self {
+            Self::Logical(logical) => logical.auth.as_deref(),
+            _ => None,
+        }
+    }
+
     /// Sets the field `mount_type`, the type of the engine or auth method.
     ///
     /// `vault agent` caches secrets of the type `kv`. The field is not sent between nodes; the node

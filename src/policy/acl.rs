@@ -114,6 +114,8 @@ impl AclDecision<'_> {
 struct Merged {
     rule: Rule,
     sources: Vec<(String, u32)>,
+    /// The capabilities that each of the `sources` grants.
+    grants: Vec<CapabilitySet>,
 }
 
 /// A path pattern with the wildcard `+`.
@@ -186,10 +188,11 @@ impl Acl {
                 for path in bare.map(str::to_owned).into_iter().chain([path.clone()]) {
                     let entry = merged.entry(path.clone()).or_insert_with(|| Merged {
                         rule: Rule { path, ..Rule::default() },
-                        sources: Vec::new(),
+                        ..Merged::default()
                     });
                     merge(&mut entry.rule, rule);
                     entry.sources.push((policy.name.clone(), rule.line));
+                    entry.grants.push(rule.capabilities);
                 }
             }
         }
@@ -296,6 +299,22 @@ impl Acl {
         AclDecision { sudo, ..if canonical.allowed() { sent } else { canonical } }
     }
 
+    /// Returns the names of the policies that grant an operation on a path, for audit entries.
+    pub fn granting_policies(&self, path: &RequestPath, operation: Operation, creates: bool) -> Vec<String> {
+        if self.root {
+            return vec!["root".to_owned()];
+        }
+        let merged = self.rule(path.as_str(), operation == Operation::List);
+        let Some((merged, needed)) = merged.zip(needed_capability(operation, creates)) else {
+            return Vec::new();
+        };
+        let granting =
+            merged.sources.iter().zip(&merged.grants).filter(|(_, grants)| grants.contains(needed));
+        let mut names: Vec<String> = granting.map(|((name, _), _)| name.clone()).collect();
+        names.dedup();
+        names
+    }
+
     /// Checks whether the rule for `path` permits a request.
     /// `path` is one of the two forms of its path.
     fn authorize_path(&self, path: &str, request: &AclRequest<'_>) -> AclDecision<'_> {
@@ -364,19 +383,24 @@ fn rank(pattern: &str, first_wildcard: usize, is_prefix: bool, pluses: usize) ->
     (first_wildcard, !is_prefix, Reverse(pluses), pattern.len(), pattern)
 }
 
+/// The capability that an operation needs. `creates` is true for a write to a new path.
+fn needed_capability(operation: Operation, creates: bool) -> Option<Capability> {
+    Some(match operation {
+        Operation::Help => return None,
+        Operation::Read => Capability::Read,
+        Operation::List => Capability::List,
+        Operation::Update if creates => Capability::Create,
+        Operation::Update => Capability::Update,
+        Operation::Patch => Capability::Patch,
+        Operation::Delete => Capability::Delete,
+    })
+}
+
 fn check_rule(rule: &Rule, request: &AclRequest<'_>) -> Reason {
     if rule.denies() {
         return Reason::Denied;
     }
-    let needed = match request.operation {
-        Operation::Help => return Reason::Allowed,
-        Operation::Read => Capability::Read,
-        Operation::List => Capability::List,
-        Operation::Update if request.creates => Capability::Create,
-        Operation::Update => Capability::Update,
-        Operation::Patch => Capability::Patch,
-        Operation::Delete => Capability::Delete,
-    };
+    let Some(needed) = needed_capability(request.operation, request.creates) else { return Reason::Allowed };
     if !rule.capabilities.contains(needed) {
         return Reason::Lacks(needed);
     }
