@@ -1,15 +1,16 @@
 //! The MAC chain that protects the entries of an audit device against changes.
 //!
-//! Every line ends in `,"chain":{"boot":..,"seq":..,"index":..,"node":..,"mac":".."}}`:
+//! Every line ends in `,"chain":{"boot":..,"seq":..,"index":..,"v":2,"node":..,"mac":".."}}`:
 //!
 //! - `boot` identifies one opening of the device by one process. `seq` counts its entries from 1.
 //! - `index` is the newest Raft log entry that the request saw. In an entry with a response, it is
 //!   the log entry with the request's changes.
-//! - `mac` is an HMAC-SHA256 over the previous MAC of the boot (32 zero bytes for the first),
-//!   `seq`, `index`, and the line up to `,"chain"`. Its key is derived from the device's chain key,
-//!   the boot and the name of the node.
 //! - The first line after the device opened a file has also `"after":".."`, which is the previous
 //!   MAC. After log rotation, the previous line is in another file.
+//! - `mac` is an HMAC-SHA256 over the previous MAC of the boot (32 zero bytes for the first),
+//!   `seq`, `index`, whether the line has `after`, and the line up to `,"chain"`. Its key is derived
+//!   from the device's chain key, the version, the boot and the name of the node.
+//! - Lines without `v` have version 1. Their MAC does not cover whether they have `after`.
 //!
 //! The vault stores the last MAC of each boot every few seconds. So it detects a file that was
 //! truncated, rewritten with the correct key, or that lacks a whole boot.
@@ -26,6 +27,14 @@ use super::entry::push_hex;
 
 /// Start of a line's place in the chain.
 const LINK_START: &str = ",\"chain\":{";
+
+/// The format of a line's place in the chain.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Version {
+    /// Earlier releases wrote it.
+    One,
+    Two,
+}
 
 /// The newest entry of an audit device's MAC chain: its sequence number, MAC and time.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
@@ -55,7 +64,7 @@ impl Chain {
     pub fn new(key: [u8; 32], node: String, boot: [u8; 8]) -> Self {
         let node = Value::from(node).to_string();
         Self {
-            key: BootKey::new(&key, &boot, &node),
+            key: BootKey::new(&key, Version::Two, &boot, &node),
             node,
             head: ChainHead { boot, seq: 0, mac: [0; 32], at_ms: 0 },
         }
@@ -80,10 +89,11 @@ impl Chain {
     ) {
         let previous = last.mac;
         last.seq += 1;
-        last.mac = self.key.mac(&previous, last.seq, index, text);
+        last.mac = self.key.mac(&previous, last.seq, index, opens_file, text);
         out.push_str(text);
         let after = opens_file.then_some(previous);
-        Link { boot: last.boot, seq: last.seq, index, after, mac: last.mac }.write(out, &self.node);
+        Link { version: self.key.version, boot: last.boot, seq: last.seq, index, after, mac: last.mac }
+            .write(out, &self.node);
         out.push('\n');
     }
 
@@ -95,6 +105,7 @@ impl Chain {
 
 /// A line's place in the chain, except for the name of the node.
 struct Link {
+    version: Version,
     boot: [u8; 8],
     seq: u64,
     index: u64,
@@ -108,7 +119,8 @@ impl Link {
         out.push_str(LINK_START);
         out.push_str("\"boot\":\"");
         push_hex(out, &self.boot);
-        write!(out, "\",\"seq\":{},\"index\":{},\"node\":", self.seq, self.index)
+        let version = if self.version == Version::Two { "\"v\":2," } else { "" };
+        write!(out, "\",\"seq\":{},\"index\":{},{version}\"node\":", self.seq, self.index)
             .expect("writing to a String does not fail");
         out.push_str(node);
         if let Some(after) = &self.after {
@@ -128,6 +140,7 @@ impl Link {
         let number = |name: &str| json[name].as_u64().ok_or(Fault::NotAnEntry);
         let after = json.get("after").map(parse_hex).transpose()?;
         let link = Self {
+            version: if json.get("v").is_some() { Version::Two } else { Version::One },
             boot: parse_hex(&json["boot"])?,
             seq: number("seq")?,
             index: number("index")?,
@@ -149,33 +162,63 @@ fn parse_hex<const N: usize>(value: &Value) -> Result<[u8; N], Fault> {
     Ok(bytes)
 }
 
-/// The key of one boot's chain, as an HMAC state that has already absorbed it.
-struct BootKey(Hmac<Sha256>);
+/// The key of one boot's chain.
+struct BootKey {
+    /// An HMAC state that has already absorbed the key.
+    hmac: Hmac<Sha256>,
+    version: Version,
+}
 
 impl BootKey {
-    fn new(device_key: &[u8; 32], boot: &[u8; 8], node: &str) -> Self {
+    fn new(device_key: &[u8; 32], version: Version, boot: &[u8; 8], node: &str) -> Self {
         let hmac =
             |key: &[u8]| Hmac::<Sha256>::new_from_slice(key).expect("HMAC accepts keys of every length");
+        let tag = match version {
+            Version::One => b"keystead/v1/audit-chain",
+            Version::Two => b"keystead/v2/audit-chain",
+        };
         let mut derived = hmac(device_key);
-        for part in [b"keystead/v1/audit-chain", &boot[..], node.as_bytes()] {
+        for part in [tag, &boot[..], node.as_bytes()] {
             derived.update(part);
         }
-        Self(hmac(&derived.finalize().into_bytes()))
+        Self { hmac: hmac(&derived.finalize().into_bytes()), version }
     }
 
-    fn mac(&self, previous: &[u8; 32], seq: u64, index: u64, text: &str) -> [u8; 32] {
-        let mut mac = self.0.clone();
+    fn mac(&self, previous: &[u8; 32], seq: u64, index: u64, opens_file: bool, text: &str) -> [u8; 32] {
+        let mut mac = self.hmac.clone();
         mac.update(previous);
         mac.update(&seq.to_be_bytes());
         mac.update(&index.to_be_bytes());
+        if self.version == Version::Two {
+            mac.update(&[u8::from(opens_file)]);
+        }
         mac.update(text.as_bytes());
         mac.finalize().into_bytes().into()
     }
+
+    /// Whether `text` and its link are the line that follows the MAC `previous`.
+    fn verifies(&self, previous: &[u8; 32], link: &Link, text: &str) -> bool {
+        link.version == self.version
+            && link.after.is_none_or(|after| same(&after, previous))
+            && same(&self.mac(previous, link.seq, link.index, link.after.is_some(), text), &link.mac)
+    }
+}
+
+fn same(one: &[u8; 32], other: &[u8; 32]) -> bool {
+    subtle::ConstantTimeEq::ct_eq(&one[..], &other[..]).into()
 }
 
 /// The reason why the files of an audit device fail verification.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Fault {
+    /// The files have no line.
+    Empty,
+    /// The vault knows no entry of the node, so it cannot tell where the files must end.
+    Unconfirmed,
+    /// The files begin where a file began, but entries before it are missing.
+    LaterStart,
+    /// The first line is not the first of a file. It cannot be verified without the one before it.
+    CutBeginning,
     /// A line is not an audit entry.
     NotAnEntry,
     /// This line or the one before it was changed, or a line between them was removed.
@@ -224,16 +267,40 @@ pub struct VerifyReport {
     ///
     /// More entries may have been removed after them.
     pub unproven: u64,
-    /// Whether the first line could not be checked, because the entry before it is missing.
-    pub unanchored: bool,
+    /// The first entry, if its MAC is valid.
+    pub first: Option<FirstEntry>,
     /// The line number of the first fault, counted through all files, and the fault.
     ///
     /// The number is 0 if no line is at fault.
     pub fault: Option<(u64, Fault)>,
 }
 
+/// The entry with which the files of an audit device begin.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct FirstEntry {
+    /// The boot, in hexadecimal digits.
+    pub boot: String,
+    /// Sequence number of the entry.
+    pub seq: u64,
+    /// Time of the entry in RFC 3339.
+    pub time: String,
+}
+
+/// What the vault stores about an enabled or disabled audit device, for one node.
+#[derive(Clone)]
+pub struct StoredDevice {
+    /// The chain key.
+    pub key: [u8; 32],
+    /// The path of the file. Devices with the same path continue each other's files.
+    pub file: String,
+    /// The chain heads of the node, the oldest first.
+    pub heads: Vec<ChainHead>,
+}
+
 struct Boot {
     key: BootKey,
+    /// Position of its device in [`Verifier::devices`].
+    device: usize,
     /// The name of its node as a JSON string.
     node: String,
     seq: u64,
@@ -242,11 +309,11 @@ struct Boot {
 
 /// Verifies the MAC chain in the files of an audit device, line by line.
 pub struct Verifier {
-    key: [u8; 32],
-    /// The heads that the vault knows, with their boots in hexadecimal digits, from the oldest to
-    /// the newest.
-    stored: Vec<(String, ChainHead)>,
-    boots: BTreeMap<String, Boot>,
+    devices: Vec<StoredDevice>,
+    /// The heads of all devices, from the oldest to the newest.
+    stored: Vec<ChainHead>,
+    allow_later_start: bool,
+    boots: BTreeMap<[u8; 8], Boot>,
     /// Position in `stored` of the newest boot in the files so far.
     latest: usize,
     line: u64,
@@ -256,12 +323,13 @@ pub struct Verifier {
 impl Verifier {
     /// Starts to verify the files of one node.
     ///
-    /// `key` is the chain key of the device. `stored` are the chain heads in the vault, the oldest
-    /// first.
+    /// `devices` are all that had the same name, the oldest first. `allow_later_start` accepts that
+    /// log rotation has removed the oldest files.
     #[must_use]
-    pub fn new(key: [u8; 32], stored: Vec<ChainHead>) -> Self {
-        let stored = stored.into_iter().map(|head| (hex::encode(head.boot), head)).collect();
-        Self { key, stored, boots: BTreeMap::new(), latest: 0, line: 0, report: VerifyReport::default() }
+    pub fn new(devices: Vec<StoredDevice>, allow_later_start: bool) -> Self {
+        let stored = devices.iter().flat_map(|device| device.heads.clone()).collect();
+        let report = VerifyReport::default();
+        Self { devices, stored, allow_later_start, boots: BTreeMap::new(), latest: 0, line: 0, report }
     }
 
     /// Verifies the next line. Returns false if it has a fault; verification ends then.
@@ -275,85 +343,97 @@ impl Verifier {
 
     fn check(&mut self, line: &str) -> Result<(), Fault> {
         let (text, link) = line.split_at(line.rfind(LINK_START).ok_or(Fault::NotAnEntry)?);
-        let (Link { boot, seq, index, after, mac }, node) = Link::parse(link)?;
-        let name = hex::encode(boot);
-        let stored = self.stored.iter().position(|(boot, _)| *boot == name);
-        let known = match self.boots.get(&name) {
-            Some(known) if known.node != node => return Err(Fault::Altered),
-            Some(known) => known,
-            // A device's files on one node have only entries of that node.
-            None if self.boots.values().any(|known| known.node != node) => return Err(Fault::Altered),
-            None => {
-                if stored.is_some_and(|at| at < self.latest) {
-                    return Err(Fault::BootOrder { boot: name });
-                }
-                self.latest = stored.unwrap_or(self.latest);
-                // After log rotation, the oldest file can start in the middle of a boot.
-                let continues = self.line == 1 && seq != 1;
-                self.report.unanchored |= continues && after.is_none();
-                let (seq, mac) =
-                    if continues { (seq.saturating_sub(1), after.unwrap_or_default()) } else { (0, [0; 32]) };
-                let key = BootKey::new(&self.key, &boot, &node);
-                self.boots.entry(name.clone()).or_insert(Boot { key, node, seq, mac })
-            }
+        let (link, node) = Link::parse(link)?;
+        let mut boot = match self.boots.remove(&link.boot) {
+            Some(boot) => boot,
+            None => self.begin_boot(&link, &node, text)?,
         };
-        if seq != known.seq + 1 {
-            return Err(Fault::Sequence { expected: known.seq + 1, found: seq });
+        if link.seq != boot.seq + 1 {
+            return Err(Fault::Sequence { expected: boot.seq + 1, found: link.seq });
         }
-        let same = |one: &[u8; 32], other: &[u8; 32]| {
-            bool::from(subtle::ConstantTimeEq::ct_eq(&one[..], &other[..]))
-        };
-        let unanchored = self.line == 1 && self.report.unanchored;
-        if !unanchored && !same(&known.key.mac(&known.mac, seq, index, text), &mac)
-            || after.is_some_and(|after| !same(&after, &known.mac))
-        {
+        if boot.node != node || !boot.key.verifies(&boot.mac, &link, text) {
             return Err(Fault::Altered);
         }
-        if let Some((_, head)) = stored.map(|at| &self.stored[at])
-            && head.seq == seq
-            && !same(&head.mac, &mac)
-        {
-            return Err(Fault::DiffersFromStored { boot: name, seq });
+        let differs =
+            |head: &ChainHead| head.boot == link.boot && head.seq == link.seq && !same(&head.mac, &link.mac);
+        if self.stored.iter().any(differs) {
+            return Err(Fault::DiffersFromStored { boot: hex::encode(link.boot), seq: link.seq });
         }
-        self.report.entries += u64::from(!unanchored);
-        if let Some(known) = self.boots.get_mut(&name) {
-            (known.seq, known.mac) = (seq, mac);
-        }
+        (boot.seq, boot.mac) = (link.seq, link.mac);
+        self.boots.insert(link.boot, boot);
+        self.report.entries += 1;
+        self.report.first.get_or_insert_with(|| {
+            let time = text.split_once("{\"time\":\"").and_then(|(_, rest)| rest.split('"').next());
+            FirstEntry {
+                boot: hex::encode(link.boot),
+                seq: link.seq,
+                time: time.unwrap_or_default().to_owned(),
+            }
+        });
         Ok(())
+    }
+
+    /// Returns the state of a boot before its first line in the files.
+    fn begin_boot(&mut self, link: &Link, node: &str, text: &str) -> Result<Boot, Fault> {
+        // A device's files on one node have only entries of that node.
+        if self.boots.values().any(|known| known.node != node) {
+            return Err(Fault::Altered);
+        }
+        if let Some(at) = self.stored.iter().position(|head| head.boot == link.boot) {
+            if at < self.latest {
+                return Err(Fault::BootOrder { boot: hex::encode(link.boot) });
+            }
+            self.latest = at;
+        }
+        let mac = match (link.seq, self.line) {
+            (1, _) => [0; 32],
+            // After log rotation, the oldest file can start in the middle of a boot.
+            (2.., 1) => link.after.ok_or(Fault::CutBeginning)?,
+            (found, _) => return Err(Fault::Sequence { expected: 1, found }),
+        };
+        let keys =
+            self.devices.iter().map(|device| BootKey::new(&device.key, link.version, &link.boot, node));
+        let (device, key) =
+            keys.enumerate().find(|(_, key)| key.verifies(&mac, link, text)).ok_or(Fault::Altered)?;
+        Ok(Boot { key, device, node: node.to_owned(), seq: link.seq - 1, mac })
     }
 
     /// Returns the report, after the last line.
     #[must_use]
     pub fn finish(mut self) -> VerifyReport {
-        let mut started = false;
-        for (boot, head) in &self.stored {
-            let found = self.boots.get(boot);
-            started |= found.is_some();
-            let fault = match found {
-                // Log rotation removed the boots before the first one in the files.
-                None if !started => None,
-                None => Some(Fault::MissingBoot { boot: boot.clone() }),
-                Some(found) if found.seq < head.seq => {
-                    Some(Fault::Truncated { boot: boot.clone(), stored: head.seq, found: found.seq })
-                }
-                Some(found) => {
-                    self.report.unproven += found.seq - head.seq;
-                    None
-                }
-            };
-            if self.report.fault.is_none() {
-                self.report.fault = fault.map(|fault| (0, fault));
-            }
+        if self.report.fault.is_some() {
+            return self.report;
         }
-        if let (false, Some((boot, _)), None) = (started, self.stored.last(), &self.report.fault) {
-            self.report.fault = Some((0, Fault::MissingBoot { boot: boot.clone() }));
-        }
-        for (boot, found) in &self.boots {
-            if !self.stored.iter().any(|(name, _)| name == boot) {
-                self.report.unproven += found.seq;
-            }
+        self.report.fault = self.check_complete().err().map(|fault| (0, fault));
+        for (id, boot) in &self.boots {
+            let confirmed = self.stored.iter().find(|head| head.boot == *id).map_or(0, |head| head.seq);
+            self.report.unproven += boot.seq.saturating_sub(confirmed);
         }
         self.report
+    }
+
+    /// Checks that the files have all entries that the vault knows.
+    fn check_complete(&self) -> Result<(), Fault> {
+        let first = self.report.first.as_ref().ok_or(Fault::Empty)?;
+        let wrote_here = |device: &&StoredDevice| {
+            self.boots.values().any(|boot| self.devices[boot.device].file == device.file)
+        };
+        let expected: Vec<&ChainHead> =
+            self.devices.iter().filter(wrote_here).flat_map(|device| &device.heads).collect();
+        let newest = expected.len().checked_sub(1).ok_or(Fault::Unconfirmed)?;
+        // Log rotation may have removed the boots before this one, but not the newest.
+        let start = expected.iter().position(|head| self.boots.contains_key(&head.boot)).unwrap_or(newest);
+        for head in &expected[start..] {
+            let boot = hex::encode(head.boot);
+            match self.boots.get(&head.boot) {
+                None => return Err(Fault::MissingBoot { boot }),
+                Some(found) if found.seq < head.seq => {
+                    return Err(Fault::Truncated { boot, stored: head.seq, found: found.seq });
+                }
+                Some(_) => {}
+            }
+        }
+        if (start > 0 || first.seq > 1) && !self.allow_later_start { Err(Fault::LaterStart) } else { Ok(()) }
     }
 }
 
@@ -381,29 +461,92 @@ mod tests {
         (all, chain.head().clone())
     }
 
-    fn verdict(key: [u8; 32], heads: Vec<ChainHead>, lines: &[String]) -> VerifyReport {
-        let mut verifier = Verifier::new(key, heads);
-        for line in lines {
-            if !verifier.check_line(line) {
-                break;
-            }
-        }
+    fn device(key: [u8; 32], heads: Vec<ChainHead>) -> StoredDevice {
+        StoredDevice { key, file: "a.log".to_owned(), heads }
+    }
+
+    fn verify(devices: Vec<StoredDevice>, allow_later_start: bool, lines: &[String]) -> VerifyReport {
+        let mut verifier = Verifier::new(devices, allow_later_start);
+        let _ = lines.iter().all(|line| verifier.check_line(line));
         verifier.finish()
+    }
+
+    /// Verifies lines that may begin later, as after log rotation.
+    fn verdict(key: [u8; 32], heads: Vec<ChainHead>, lines: &[String]) -> VerifyReport {
+        verify(vec![device(key, heads)], true, lines)
     }
 
     #[test]
     fn an_unchanged_file_passes() {
         let (all, head) = lines([1; 32], [1; 8], 6);
         let earlier = lines([1; 32], [1; 8], 4).1;
-        for (stored, unproven) in [(head.clone(), 0), (earlier, 2)] {
-            let verdict = verdict([1; 32], vec![stored], &all);
+        for (stored, unproven) in [(head, 0), (earlier, 2)] {
+            let verdict = verify(vec![device([1; 32], vec![stored])], false, &all);
             assert_eq!((verdict.fault, verdict.entries, verdict.unproven), (None, 6, unproven));
         }
-        // Older lines were removed: up to the start of a file, and in the middle of one.
-        for (from, entries, unanchored) in [(4, 2, false), (2, 3, true)] {
-            let verdict = verdict([1; 32], vec![head.clone()], &all[from..]);
-            assert_eq!((verdict.fault, verdict.entries, verdict.unanchored), (None, entries, unanchored));
+    }
+
+    #[test]
+    fn case_31_a_missing_beginning_is_detected() {
+        let (all, head) = lines([1; 32], [1; 8], 6);
+        let (next, next_head) = lines([1; 32], [2; 8], 2);
+        let check = |allow: bool, lines: &[String]| {
+            let heads = vec![head.clone(), next_head.clone()];
+            verify(vec![device([1; 32], heads)], allow, &[lines, &next].concat())
+        };
+        // Whole files are missing: up to the middle of a boot, and with the whole boot.
+        for (rest, seq) in [(&all[4..], 5), (&[], 1)] {
+            assert_eq!(check(false, rest).fault, Some((0, Fault::LaterStart)));
+            let allowed = check(true, rest);
+            assert_eq!((allowed.fault, allowed.first.unwrap().seq), (None, seq));
         }
+        assert_eq!(check(true, &all[2..]).fault, Some((1, Fault::CutBeginning)));
+        // The MAC of the removed line does not make a line the first of a file, in any version.
+        let removed = Link::parse(&all[1][all[1].rfind(LINK_START).unwrap()..]).unwrap().0;
+        let mut cut = all[2..].to_vec();
+        let at = cut[0].rfind(",\"mac\"").unwrap();
+        cut[0].insert_str(at, &format!(",\"after\":\"{}\"", hex::encode(removed.mac)));
+        assert_eq!(check(true, &cut).fault, Some((1, Fault::Altered)));
+        let older: Vec<String> = cut.iter().map(|line| line.replace("\"v\":2,", "")).collect();
+        assert_eq!(check(true, &older).fault, Some((1, Fault::Altered)));
+    }
+
+    #[test]
+    fn case_31_nothing_is_proved_without_entries_or_heads() {
+        let (all, head) = lines([1; 32], [1; 8], 6);
+        for heads in [vec![], vec![head]] {
+            assert_eq!(verdict([1; 32], heads.clone(), &[]).fault, Some((0, Fault::Empty)));
+            let forged = [all[5].replace("\"n\":5", "\"n\":9")];
+            assert_eq!(verdict([1; 32], heads, &forged).fault, Some((1, Fault::CutBeginning)));
+        }
+        assert_eq!(verdict([1; 32], vec![], &all).fault, Some((0, Fault::Unconfirmed)));
+    }
+
+    #[test]
+    fn devices_with_the_same_file_continue_each_other() {
+        let ((old, old_head), (new, new_head)) = (lines([1; 32], [1; 8], 3), lines([2; 32], [2; 8], 3));
+        let mut devices = vec![device([1; 32], vec![old_head]), device([2; 32], vec![new_head])];
+        assert_eq!(verify(devices.clone(), false, &[&old[..], &new].concat()).fault, None);
+        assert_eq!(verify(devices.clone(), false, &new).fault, Some((0, Fault::LaterStart)));
+        assert!(matches!(verify(devices.clone(), true, &old).fault, Some((0, Fault::MissingBoot { .. }))));
+        devices[1].file = "b.log".to_owned();
+        for lines in [old, new] {
+            assert_eq!(verify(devices.clone(), false, &lines).fault, None);
+        }
+    }
+
+    #[test]
+    fn files_of_version_1_pass() {
+        let file = [
+            r#"{"time":"t1","chain":{"boot":"0101010101010101","seq":1,"index":7,"node":"n1","after":"0000000000000000000000000000000000000000000000000000000000000000","mac":"7e79113593fdebe8eca045dc4fa98410242a69cd31b8317f0074f6e3cf8c534b"}}"#,
+            r#"{"time":"t2","chain":{"boot":"0101010101010101","seq":2,"index":7,"node":"n1","mac":"8a9a136811a6e57a189965f07e8cc04e30db9b224e2e4a0131c07000322b4045"}}"#,
+        ].map(str::to_owned);
+        let mac =
+            parse_hex(&"8a9a136811a6e57a189965f07e8cc04e30db9b224e2e4a0131c07000322b4045".into()).unwrap();
+        let head = ChainHead { boot: [1; 8], seq: 2, mac, at_ms: 0 };
+        let verdict = verify(vec![device([1; 32], vec![head])], false, &file);
+        assert_eq!((verdict.fault, verdict.entries), (None, 2));
+        assert_eq!(verdict.first.unwrap().time, "t1");
     }
 
     #[test]
@@ -429,11 +572,10 @@ mod tests {
             altered[2] = altered[2].replace(from, to);
             assert_eq!(fault(&altered), Some((3, Fault::Altered)), "{to}");
         }
-        // A forged first line does not count as an entry.
+        // A forged first line is a fault, although the rest is complete.
         let mut forged_first = vec![all[1].replace(&hex::encode([1; 8]), &hex::encode([7; 8]))];
         forged_first.extend(all.clone());
-        let found = verdict([1; 32], vec![head.clone()], &forged_first);
-        assert_eq!((found.fault, found.entries, found.unanchored), (None, 6, true));
+        assert_eq!(fault(&forged_first), Some((1, Fault::CutBeginning)));
         forged_first[0] = all[4].replace("\"n\":4", "\"n\":9");
         assert_eq!(fault(&forged_first[..1]), Some((1, Fault::Altered)));
         let mut swapped = all.clone();
@@ -441,7 +583,6 @@ mod tests {
         assert!(fault(&swapped).is_some());
         let boot = hex::encode([1; 8]);
         assert_eq!(fault(&all[..4]), Some((0, Fault::Truncated { boot: boot.clone(), stored: 6, found: 4 })));
-        assert_eq!(fault(&[]), Some((0, Fault::MissingBoot { boot: boot.clone() })));
         // Rewritten with the correct key: the vault knows another head.
         let mut rewritten = altered.clone();
         let mut chain = Chain::new([1; 32], "n1".to_owned(), [1; 8]);
@@ -464,7 +605,7 @@ mod tests {
         assert_eq!(verdict(key, heads.clone(), &all(&[0, 1, 2])).fault, None);
         assert_eq!(verdict(key, heads.clone(), &all(&[1, 2])).fault, None, "log rotation removed the oldest");
         // The last line of a boot before an earlier boot hides the rest of it.
-        let hidden: Vec<_> = boots[1].0[2..].iter().chain(&boots[0].0).cloned().collect();
+        let hidden: Vec<_> = lines(key, [2; 8], 5).0[4..].iter().chain(&boots[0].0).cloned().collect();
         let found = verdict(key, heads[..2].to_vec(), &hidden).fault;
         assert_eq!(found, Some((2, Fault::BootOrder { boot: hex::encode([1; 8]) })));
         let mut other = Chain::new(key, "n2".to_owned(), [4; 8]);

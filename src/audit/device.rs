@@ -31,11 +31,31 @@ const MAX_DIRECT_BATCHES: usize = 4;
 const REOPEN_INTERVAL: Duration = Duration::from_millis(200);
 /// What the writer of a device reports to it, and the request to open the file again.
 #[derive(Default)]
-struct WriterStatus {
+pub(super) struct WriterStatus {
+    /// The id of the device, in hexadecimal digits.
+    device: String,
     reopen: AtomicBool,
     /// The reason why the last write failed.
     error: Mutex<Option<String>>,
     head: Mutex<Option<ChainHead>>,
+    /// The newest head that the vault stores.
+    saved_head: Mutex<Option<ChainHead>>,
+}
+
+impl WriterStatus {
+    /// Returns the device id and the chain head, unless the vault already stores this head.
+    pub fn unsaved_head(&self) -> Option<(String, ChainHead)> {
+        let head = self.head.lock().clone()?;
+        let saved = self.saved_head.lock().as_ref() == Some(&head);
+        (!saved).then(|| (self.device.clone(), head))
+    }
+
+    /// Records that the vault stores this chain head, if it belongs to this writer.
+    pub fn mark_saved(&self, saved: &ChainHead) {
+        if self.head.lock().as_ref().is_some_and(|head| head.boot == saved.boot) {
+            *self.saved_head.lock() = Some(saved.clone());
+        }
+    }
 }
 
 /// An open audit device with a thread that writes its entries.
@@ -45,7 +65,6 @@ pub(super) struct Device {
     queue: Arc<Queue>,
     status: Arc<WriterStatus>,
     writer: Arc<Mutex<Writer>>,
-    saved_head: Mutex<Option<ChainHead>>,
 }
 
 impl Device {
@@ -55,7 +74,7 @@ impl Device {
     /// entries if that fails.
     pub fn open(config: DeviceConfig, node: String, allowed: &AllowedDevices) -> Arc<Self> {
         let queue = Arc::new(Queue::default());
-        let status = Arc::new(WriterStatus::default());
+        let status = Arc::new(WriterStatus { device: hex::encode(config.id), ..WriterStatus::default() });
         let writer = Writer::new(config.clone(), node, allowed, Arc::clone(&status));
         let writer = Arc::new(Mutex::new(writer));
         let (own_writer, guard) = (Arc::clone(&writer), CloseOnDrop(Arc::clone(&queue)));
@@ -66,7 +85,7 @@ impl Device {
             *status.error.lock() = Some(error.to_string());
         }
         let salt = Salt::new(&config.salt);
-        Arc::new(Self { config, salt, queue, status, writer, saved_head: Mutex::default() })
+        Arc::new(Self { config, salt, queue, status, writer })
     }
 
     /// Returns the formatter for this device's entries.
@@ -91,16 +110,9 @@ impl Device {
         Some(format!("audit device {} does not record: {error}", self.config.path))
     }
 
-    /// Returns the device id and the chain head, unless the vault already stores this head.
-    pub fn unsaved_head(&self) -> Option<(String, ChainHead)> {
-        let head = self.status.head.lock().clone()?;
-        let saved = self.saved_head.lock().as_ref() == Some(&head);
-        (!saved).then(|| (hex::encode(self.config.id), head))
-    }
-
-    /// Records that the vault stores this chain head.
-    pub fn mark_saved(&self, head: &ChainHead) {
-        *self.saved_head.lock() = Some(head.clone());
+    /// Returns the status of the device's writer, which has the head of its chain.
+    pub fn status(&self) -> Arc<WriterStatus> {
+        Arc::clone(&self.status)
     }
 
     /// Queues an entry for the device. If the queue is full, the device loses the entry.
@@ -303,7 +315,10 @@ mod tests {
     use std::{collections::BTreeMap, net::UdpSocket};
 
     use super::{
-        super::{DeviceKind, chain::Verifier},
+        super::{
+            DeviceKind,
+            chain::{StoredDevice, Verifier},
+        },
         *,
     };
 
@@ -357,7 +372,8 @@ mod tests {
         assert_eq!(written, [Some(true), Some(false), Some(true)]);
 
         assert_eq!(head.seq, 2);
-        let mut verifier = Verifier::new([3; 32], vec![head]);
+        let mut verifier =
+            Verifier::new(vec![StoredDevice { key: [3; 32], file: String::new(), heads: vec![head] }], false);
         let mut buffer = vec![0; 64 << 10];
         for _ in 0..2 {
             let length = listener.recv(&mut buffer).unwrap();

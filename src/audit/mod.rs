@@ -44,12 +44,14 @@ use crate::{
     state::mounts::{MountEntry, MountTable},
     token::TokenRecord,
 };
-use device::Device;
+use device::{Device, WriterStatus};
 use entry::SharedText;
 use queue::Ack;
 
 /// How long a request waits until a device has written its entry.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum number of chain heads that one request stores. Its number of writes is limited.
+const MAX_HEADS_PER_SAVE: usize = 128;
 /// How long [`Broker::flush`] waits.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(200);
 
@@ -141,6 +143,8 @@ pub struct Broker {
     node: String,
     allowed: AllowedDevices,
     state: Mutex<BrokerState>,
+    /// The writers of the open devices, and of closed ones until the vault stores their last heads.
+    writers: Mutex<Vec<Arc<WriterStatus>>>,
 }
 
 #[derive(Default)]
@@ -153,7 +157,7 @@ struct BrokerState {
 impl Broker {
     /// Creates a broker without open devices. The first request opens them.
     pub fn new(node: String, allowed: AllowedDevices) -> Self {
-        Self { node, allowed, state: Mutex::default() }
+        Self { node, allowed, state: Mutex::default(), writers: Mutex::default() }
     }
 
     /// Returns which audit devices the configuration of this node permits.
@@ -174,7 +178,11 @@ impl Broker {
             .iter()
             .map(|config| {
                 let kept = open.remove(&config.id).filter(|device| device.config() == config);
-                kept.unwrap_or_else(|| Device::open(config.clone(), self.node.clone(), &self.allowed))
+                kept.unwrap_or_else(|| {
+                    let device = Device::open(config.clone(), self.node.clone(), &self.allowed);
+                    self.writers.lock().push(device.status());
+                    device
+                })
             })
             .collect();
         state.table = Some(Arc::clone(table));
@@ -210,17 +218,16 @@ impl Broker {
 
     /// Returns the chain heads that the vault does not store yet, with their device ids.
     pub fn unsaved_heads(&self) -> Vec<(String, chain::ChainHead)> {
-        let devices = self.state.lock().devices.clone();
-        devices.iter().filter_map(|device| device.unsaved_head()).collect()
+        let mut writers = self.writers.lock();
+        // Without another reference, the device is closed and its thread has ended.
+        writers.retain(|writer| Arc::strong_count(writer) > 1 || writer.unsaved_head().is_some());
+        writers.iter().filter_map(|writer| writer.unsaved_head()).take(MAX_HEADS_PER_SAVE).collect()
     }
 
     /// Records that the vault stores these chain heads.
     pub fn mark_saved(&self, heads: &[(String, chain::ChainHead)]) {
-        let devices = self.state.lock().devices.clone();
-        for (id, head) in heads {
-            if let Some(device) = devices.iter().find(|device| hex::encode(device.config().id) == *id) {
-                device.mark_saved(head);
-            }
+        for writer in self.writers.lock().iter() {
+            heads.iter().for_each(|(_, head)| writer.mark_saved(head));
         }
     }
 

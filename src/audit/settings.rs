@@ -24,6 +24,8 @@ use crate::{
 
 /// Storage path of the [`AuditTable`]. The record always exists; every request reads it.
 pub const AUDIT_PATH: [&str; 1] = ["audit"];
+/// Storage folder with a [`DisabledDevice`] for each id.
+const DISABLED: &str = "audit-disabled";
 /// Maximum number of enabled devices.
 const MAX_DEVICES: usize = 16;
 /// Maximum number of recorded headers.
@@ -91,6 +93,17 @@ impl DeviceConfig {
     }
 }
 
+/// What the vault keeps of a disabled audit device, so that its files can still be verified.
+#[derive(Encode, Decode)]
+struct DisabledDevice {
+    /// The path below `sys/audit/`, with a trailing slash.
+    path: String,
+    file_path: String,
+    chain_key: [u8; 32],
+    /// Time at which it was disabled, in milliseconds since the Unix epoch.
+    disabled_ms: u64,
+}
+
 /// The replicated list of enabled audit devices and recorded request headers.
 #[derive(Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct AuditTable {
@@ -152,9 +165,16 @@ pub(crate) fn handle_devices(
             Ok(ResponseBody::NoContent)
         }
         Operation::Delete => {
-            let before = table.devices.len();
-            table.devices.retain(|device| device.path != path);
-            if table.devices.len() < before {
+            if let Some(at) = table.devices.iter().position(|device| device.path == path) {
+                let device = table.devices.remove(at);
+                let (file_path, chain_key) = (device.file_path().to_owned(), device.chain_key);
+                let kept = DisabledDevice { path, file_path, chain_key, disabled_ms: txn.now_ms() };
+                txn.put(
+                    MountId::VAULT,
+                    &[DISABLED, &hex::encode(device.id)],
+                    kind::AUDIT,
+                    codec::encode(&kept)?,
+                )?;
                 table.store(txn)?;
             }
             Ok(ResponseBody::NoContent)
@@ -314,12 +334,45 @@ pub(crate) fn handle_hash(request: &Request, txn: &mut Transaction) -> Result<Re
 }
 
 /// Handles requests to `sys/audit-key/<path>`: the keys and MACs that `audit verify` needs.
+///
+/// The field `disabled` has the same for all earlier devices with this path, the oldest first.
 pub(crate) fn handle_key(request: &Request, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
-    let device = named("sys/audit-key/", request, txn)?;
-    let id = hex::encode(device.id);
+    let name = request.path.as_str().strip_prefix("sys/audit-key/").unwrap_or_default();
+    let path = format!("{name}/");
+    let mut disabled = Vec::new();
+    for id in txn.list(MountId::VAULT, &[DISABLED])? {
+        let Some(bytes) = txn.get(MountId::VAULT, &[DISABLED, &id.name], kind::AUDIT)? else { continue };
+        let device: DisabledDevice = codec::decode(&bytes)?;
+        if device.path == path {
+            disabled.push((
+                device.disabled_ms,
+                chain_fields(&id.name, &device.chain_key, &device.file_path, txn)?,
+            ));
+        }
+    }
+    disabled.sort_by_key(|(disabled_ms, _)| *disabled_ms);
+    let mut data = match AuditTable::load(txn)?.at(&path) {
+        Some(device) => chain_fields(&hex::encode(device.id), &device.chain_key, device.file_path(), txn)?,
+        None if disabled.is_empty() => return Err(unknown_device(name)),
+        None => Map::new(),
+    };
+    data.insert(
+        "disabled".to_owned(),
+        disabled.into_iter().map(|(_, fields)| Value::Object(fields)).collect(),
+    );
+    Ok(ResponseBody::data(data))
+}
+
+/// Returns the chain key and the file of the device with this id, and the chain heads of all nodes.
+fn chain_fields(
+    id: &str,
+    key: &[u8; 32],
+    file_path: &str,
+    txn: &mut Transaction,
+) -> Result<Map<String, Value>, ApiError> {
     let mut nodes = Map::new();
-    for name in txn.list(MountId::VAULT, &["audit-head", &id])? {
-        let heads = load_heads(&id, &name.name, txn)?;
+    for name in txn.list(MountId::VAULT, &["audit-head", id])? {
+        let heads = load_heads(id, &name.name, txn)?;
         let heads: Vec<Value> = heads
             .iter()
             .map(|head| {
@@ -333,17 +386,22 @@ pub(crate) fn handle_key(request: &Request, txn: &mut Transaction) -> Result<Res
             .collect();
         nodes.insert(name.name, heads.into());
     }
-    Ok(ResponseBody::data(Map::from_iter([
-        ("key".to_owned(), hex::encode(device.chain_key).into()),
+    Ok(Map::from_iter([
+        ("file_path".to_owned(), file_path.into()),
+        ("key".to_owned(), hex::encode(key).into()),
         ("nodes".to_owned(), nodes.into()),
-    ])))
+    ]))
+}
+
+fn unknown_device(name: &str) -> ApiError {
+    ApiError::invalid(format!("unknown audit backend: \"{name}\""))
 }
 
 fn named(prefix: &str, request: &Request, txn: &mut Transaction) -> Result<DeviceConfig, ApiError> {
     let below = request.path.as_str().strip_prefix(prefix).unwrap_or_default();
     let table = AuditTable::load(txn)?;
     let found = table.at(&format!("{below}/")).cloned();
-    found.ok_or_else(|| ApiError::invalid(format!("unknown audit backend: \"{below}\"")))
+    found.ok_or_else(|| unknown_device(below))
 }
 
 fn load_heads(id: &str, node: &str, txn: &mut Transaction) -> Result<Vec<ChainHead>, ApiError> {

@@ -18,7 +18,10 @@ use serde_json::{Value, json};
 
 use super::{AllowedDevices, DeviceKind};
 use crate::{
-    core::test_replica::{ROOT, TestNode, cluster_allowing, logical, request},
+    core::{
+        Settings,
+        test_replica::{ROOT, TestNode, cluster_allowing, cluster_with, logical, request},
+    },
     logical::{error::ApiError, request::Operation, response::ResponseBody},
     secret::SecretString,
 };
@@ -459,4 +462,27 @@ async fn data_with_many_values_is_recorded_as_one_hash() {
     for together in [&sent[1], &sent[3], &sent[4]] {
         assert!(together.as_str().unwrap().starts_with("hmac-sha256:"), "{together}");
     }
+}
+
+#[tokio::test]
+async fn key_and_last_head_of_a_disabled_device_are_kept() {
+    let dir = tempfile::tempdir().unwrap();
+    let audit = AllowedDevices { directory: Some(dir.path().to_owned()), ..AllowedDevices::default() };
+    let (node, _standby) = cluster_with(&Settings { audit, node_id: "n1".to_owned(), ..Settings::default() });
+    enable_file(&node, "other", &json!({ "file_path": "other.log" })).await.unwrap();
+    enable_file(&node, "file", &json!({ "file_path": "a.log" })).await.unwrap();
+    let key = node.data("sys/audit-key/file").await["key"].clone();
+    node.core.flush_audit().await;
+    node.call(Operation::Delete, "sys/audit/file", "{}").await.unwrap();
+    let deadline = Instant::now() + Duration::from_secs(20);
+    loop {
+        let shown = node.data("sys/audit-key/file").await;
+        assert_eq!((&shown["key"], &shown["disabled"][0]["key"]), (&Value::Null, &key));
+        if shown["disabled"][0]["nodes"] != json!({}) {
+            break;
+        }
+        assert!(Instant::now() < deadline, "the head of the closed device is not stored");
+        node.core.save_audit_heads().await.unwrap();
+    }
+    assert_eq!(node.data("sys/audit-key/other").await["disabled"], json!([]));
 }

@@ -107,7 +107,7 @@ pub mod kind {
         POLICY = 26,
         /// Record that every change of a policy writes.
         POLICY_EPOCH = 27,
-        /// Enabled audit devices.
+        /// Enabled audit devices, or the key of a disabled one.
         AUDIT = 31,
         /// Progress of the hash chains of an audit device on one node.
         AUDIT_HEAD = 32,

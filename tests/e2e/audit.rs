@@ -158,6 +158,7 @@ async fn assert_chain_detects_changes(cluster: &Cluster, standby: usize, cli: &C
     swapped.swap(1, 2);
     for (lines, why) in [
         ([&lines[..1], &lines[2..]].concat(), "one removed"),
+        (lines[1..].to_vec(), "cut off at its beginning"),
         (swapped, "two swapped"),
         (lines.iter().map(|line| line.replace("127.0.0.1", "127.0.0.9")).collect(), "altered"),
         (lines[..lines.len() - 1].to_vec(), "cut off at its end"),
@@ -166,6 +167,9 @@ async fn assert_chain_detects_changes(cluster: &Cluster, standby: usize, cli: &C
         let (proved, shown) = verified(cli, &[&changed]).await;
         assert!(!proved && shown["fault"].is_string(), "{why}: {shown}");
     }
+
+    std::fs::write(&changed, "").unwrap();
+    assert_eq!(verified(cli, &[&changed]).await.1["fault"], "the files have no entries");
 
     // Rotates the file as logrotate does: rename it, then send SIGHUP.
     let aside = path.with_extension("log.1");
@@ -191,9 +195,20 @@ async fn assert_chain_detects_changes(cluster: &Cluster, standby: usize, cli: &C
     .await
     .unwrap();
     let (proved, shown) = verified(cli, &[&path]).await;
-    assert!(proved, "the older file was put away: {shown}");
+    assert!(!proved && shown["fault"].to_string().contains("-allow-later-start"), "{shown}");
+    let (proved, shown) = verified(cli, &[Path::new("-allow-later-start"), &path]).await;
+    assert!(proved && shown["first"]["seq"].as_u64() > Some(1), "the older file was put away: {shown}");
     let (proved, _) = verified(cli, &[&aside]).await;
     assert!(!proved, "the newer file is missing");
+
+    // The files of a disabled device still verify, also after a new device has continued them.
+    assert_eq!(cli.run(&["audit", "disable", "file"]).await.unwrap().code, 0);
+    let (proved, shown) = verified(cli, &[&aside, &path]).await;
+    assert!(proved, "disabled: {shown}");
+    assert_eq!(cli.run(&["audit", "enable", "file", "file_path=audit.log"]).await.unwrap().code, 0);
+    assert_eq!(admin(&cluster.at(standby).client(), "GET", "secret/data/app", Value::Null).await, 200);
+    let (proved, shown) = verified(cli, &[&aside, &path]).await;
+    assert!(proved, "enabled again: {shown}");
 }
 
 struct Unmount(PathBuf);

@@ -1,11 +1,12 @@
 //! `audit`: manages audit devices, and verifies and searches their files.
 
 use std::io::{BufRead, BufReader};
+use std::time::{Duration, Instant};
 
 use serde_json::{Map, Value, json};
 
 use super::logical::trim_path;
-use crate::audit::chain::{ChainHead, Fault, Verifier};
+use crate::audit::chain::{ChainHead, Fault, StoredDevice, Verifier, VerifyReport};
 use crate::cli::flags::{Flag, Kind};
 use crate::cli::output::{self, Document, Format};
 use crate::cli::{Command, Invocation, Outcome, data};
@@ -61,8 +62,8 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "Verifies that audit files are complete and unchanged",
         arguments: "[options] FILE...",
         about: "Verifies that no entry in the files of an audit device is missing, changed or moved, and \
-                that they are complete up to the last entry that the vault has confirmed. List the oldest \
-                file first. The exit code is 0 if this is true, otherwise 2.\n\n    $ {program} audit verify \
+                that they are complete from the first entry to the last one that the vault has confirmed. \
+                List the oldest file first. The exit code is 0 if this is true, otherwise 2.\n\n    $ {program} audit verify \
                 audit.log.1 audit.log",
         flags: VERIFY_FLAGS,
         takes_files: true,
@@ -84,7 +85,11 @@ pub const COMMANDS: &[Command] = &[
     },
 ];
 
+/// How long `audit verify` waits until the vault has confirmed an entry of a new device.
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(8);
+
 const VERIFY_FLAGS: &[Flag] = &[
+    Flag::new("allow-later-start", Kind::Bool, "Accept that log rotation has removed the oldest files."),
     Flag::new("device", Kind::Text, "Path of the audit device; \"file\" by default."),
     Flag::new(
         "node",
@@ -233,71 +238,91 @@ fn lines(paths: &[String], mut take: impl FnMut(&str) -> bool) -> Result<(), Str
 fn verify(invocation: &mut Invocation<'_, '_>) -> Outcome {
     let files = files(invocation)?;
     let device = invocation.flags.text("device").unwrap_or("file").to_owned();
-    // The file of a new device is empty until it records this request.
     let session = invocation.session()?;
-    let response = session.read(&format!("sys/audit-key/{}", trim_path(&device)), &[]);
-    let response = response
-        .map_err(|error| invocation.report_api_error("Error reading the audit device's key", &error))?;
-    let mut node = invocation.flags.text("node").map(str::to_owned);
-    if node.is_none() {
-        let found = lines(&files, |line| {
-            let at = line.rfind("\"chain\":").and_then(|at| line[at..].find("\"node\":").map(|n| at + n + 7));
-            let named = at
-                .and_then(|at| serde_json::Deserializer::from_str(&line[at..]).into_iter::<String>().next());
-            node = named.and_then(Result::ok);
-            false
-        });
-        found.map_err(|why| invocation.fail(&why))?;
-    }
-    let node = node.unwrap_or_default();
-    let facts = response.and_then(|secret| secret.data).unwrap_or_default();
-    let Some((key, heads)) = parse_checkpoints(&facts, &node) else {
-        return Err(invocation.fail("the response of the server about the audit device is invalid"));
-    };
-    if heads.is_empty() {
-        invocation.ui.warn(&format!(
-            "The vault has not confirmed any entry of the node \"{node}\" yet, so it cannot prove that the files are \
-             complete. Run this command again in a few seconds."
-        ));
-    }
-    let mut verifier = Verifier::new(key, heads);
-    lines(&files, |line| verifier.check_line(line)).map_err(|why| invocation.fail(&why))?;
-    let verdict = verifier.finish();
-    let fault = verdict.fault.as_ref().map(|(line, fault)| describe_fault(*line, fault));
-    let (ui, format) = invocation.printer();
-    if format == Format::Table {
-        match &fault {
-            None => ui.output(&format!("Verified: {} entries are unchanged.", verdict.entries)),
-            Some(fault) => {
-                ui.output(&format!("{} entries are unchanged.", verdict.entries));
-                ui.error(&format!("Verification failed: {fault}"));
-            }
+    let deadline = Instant::now() + CONFIRMATION_TIMEOUT;
+    loop {
+        // The file of a new device is empty until it records this request.
+        let response = session.read(&format!("sys/audit-key/{}", trim_path(&device)), &[]);
+        let response = response
+            .map_err(|error| invocation.report_api_error("Error reading the audit device's key", &error))?;
+        let node = match invocation.flags.text("node").map(str::to_owned) {
+            Some(node) => node,
+            None => node_of(&files).map_err(|why| invocation.fail(&why))?,
+        };
+        let Some(devices) =
+            parse_devices(&response.and_then(|secret| secret.data).unwrap_or_default(), &node)
+        else {
+            return Err(invocation.fail("the response of the server about the audit device is invalid"));
+        };
+        let mut verifier = Verifier::new(devices, invocation.flags.bool("allow-later-start"));
+        lines(&files, |line| verifier.check_line(line)).map_err(|why| invocation.fail(&why))?;
+        let report = verifier.finish();
+        if report.fault != Some((0, Fault::Unconfirmed)) || Instant::now() >= deadline {
+            return Ok(print_report(invocation, &report, &node));
         }
-        if verdict.unanchored {
-            ui.output("Line 1 is not verified, because the entry before it is in none of the files.");
-        }
-        if verdict.unproven > 0 {
-            ui.output(&format!(
-                "The vault has not confirmed the last {} entries yet. This takes a few seconds.",
-                verdict.unproven
-            ));
-        }
-    } else {
-        let shown = json!({
-            "entries": verdict.entries,
-            "fault": fault,
-            "line": verdict.fault.as_ref().map(|(line, _)| line),
-            "node": node,
-            "proved": fault.is_none(),
-            "unanchored": verdict.unanchored,
-            "unproven": verdict.unproven,
-        });
-        output::print(ui, format, shown.into());
+        std::thread::sleep(Duration::from_millis(500));
     }
-    Ok(if fault.is_none() { 0 } else { 2 })
 }
 
-fn parse_checkpoints(facts: &Map<String, Value>, node: &str) -> Option<([u8; 32], Vec<ChainHead>)> {
+/// Returns the node that the first entry in the files names. Empty if there is none.
+fn node_of(files: &[String]) -> Result<String, String> {
+    let mut node = None;
+    lines(files, |line| {
+        let at = line.rfind("\"chain\":").and_then(|at| line[at..].find("\"node\":").map(|n| at + n + 7));
+        let named =
+            at.and_then(|at| serde_json::Deserializer::from_str(&line[at..]).into_iter::<String>().next());
+        node = named.and_then(Result::ok);
+        false
+    })?;
+    Ok(node.unwrap_or_default())
+}
+
+/// Prints the result of `audit verify`, and returns its exit code.
+fn print_report(invocation: &mut Invocation<'_, '_>, report: &VerifyReport, node: &str) -> i32 {
+    let fault = report.fault.as_ref().map(|(line, fault)| describe_fault(*line, fault, node));
+    let code = if fault.is_none() { 0 } else { 2 };
+    let (ui, format) = invocation.printer();
+    if format != Format::Table {
+        let first = report.first.as_ref();
+        let shown = json!({
+            "entries": report.entries,
+            "fault": fault,
+            "first": first.map(|first| json!({ "boot": first.boot, "seq": first.seq, "time": first.time })),
+            "line": report.fault.as_ref().map(|(line, _)| line),
+            "node": node,
+            "proved": fault.is_none(),
+            "unproven": report.unproven,
+        });
+        output::print(ui, format, shown.into());
+        return code;
+    }
+    match &fault {
+        None => ui.output(&format!("Verified: {} entries are unchanged.", report.entries)),
+        Some(fault) => {
+            ui.output(&format!("{} entries are unchanged.", report.entries));
+            ui.error(&format!("Verification failed: {fault}"));
+        }
+    }
+    if let Some(first) = &report.first {
+        ui.output(&format!("The files begin with entry {}, written at {}.", first.seq, first.time));
+    }
+    if report.unproven > 0 {
+        ui.output(&format!(
+            "The vault has not confirmed the last {} entries yet. This takes a few seconds.",
+            report.unproven
+        ));
+    }
+    code
+}
+
+/// Parses the response of `sys/audit-key`: the disabled devices, then the enabled one.
+fn parse_devices(data: &Map<String, Value>, node: &str) -> Option<Vec<StoredDevice>> {
+    let disabled = data.get("disabled").and_then(Value::as_array).into_iter().flatten().map(Value::as_object);
+    let enabled = data.contains_key("key").then_some(Some(data));
+    disabled.chain(enabled).map(|device| parse_device(device?, node)).collect()
+}
+
+fn parse_device(facts: &Map<String, Value>, node: &str) -> Option<StoredDevice> {
     let mut key = [0; 32];
     hex::decode_to_slice(facts.get("key")?.as_str()?, &mut key).ok()?;
     let mut heads = Vec::new();
@@ -309,11 +334,27 @@ fn parse_checkpoints(facts: &Map<String, Value>, node: &str) -> Option<([u8; 32]
         hex::decode_to_slice(shown.get("mac")?.as_str()?, &mut head.mac).ok()?;
         heads.push(head);
     }
-    Some((key, heads))
+    let file = facts.get("file_path").and_then(Value::as_str).unwrap_or_default().to_owned();
+    Some(StoredDevice { key, file, heads })
 }
 
-fn describe_fault(line: u64, fault: &Fault) -> String {
+fn describe_fault(line: u64, fault: &Fault, node: &str) -> String {
     let what = match fault {
+        Fault::Empty => return "the files have no entries".to_owned(),
+        Fault::Unconfirmed => {
+            return format!(
+                "the vault has confirmed no entry of the node \"{node}\", so it cannot prove that the files are \
+                 complete; run this command again in a few seconds"
+            );
+        }
+        Fault::LaterStart => {
+            return "earlier entries are missing: list the older files first, or use -allow-later-start if log \
+                    rotation has removed them"
+                .to_owned();
+        }
+        Fault::CutBeginning => {
+            "this is not the first entry of a file: the lines before it were removed".to_owned()
+        }
         Fault::NotAnEntry => "this is not an audit entry".to_owned(),
         Fault::Altered => "this entry or the one before it was changed".to_owned(),
         Fault::Sequence { expected, found } => {
