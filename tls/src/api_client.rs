@@ -12,6 +12,7 @@ use rustls::server::ParsedCertificate;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{CertificateError, RootCertStore};
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
+use x509_parser::extensions::GeneralName;
 use zeroize::Zeroizing;
 
 use crate::keys::{certificates_from_pem, certified_key, read_file};
@@ -261,11 +262,30 @@ impl ServerCertVerifier for TrustedServerVerifier {
                 self.provider.signature_verification_algorithms.all,
             )?;
         }
-        verify_server_name(&parsed, self.name.as_ref().unwrap_or(server_name))?;
+        let name = self.name.as_ref().unwrap_or(server_name);
+        if self.anchors.configured.is_empty() || !matches_short_wildcard(end_entity, name) {
+            verify_server_name(&parsed, name)?;
+        }
         Ok(ServerCertVerified::assertion())
     }
 
     public_key::verify_signatures!();
+}
+
+/// Whether a name such as `vault-0.vault-internal` matches `*.vault-internal` in a certificate.
+///
+/// webpki ignores a wildcard before a single label, because no public CA may issue `*.com`. Go
+/// accepts it, and Vault's guides for Kubernetes use it. So it counts if the operator chose the CA.
+fn matches_short_wildcard(certificate: &CertificateDer<'_>, name: &ServerName<'_>) -> bool {
+    let ServerName::DnsName(name) = name else { return false };
+    let name: &str = name.as_ref();
+    let domain = name.trim_end_matches('.').split_once('.').map(|(_, domain)| domain);
+    let Some(domain) = domain.filter(|domain| !domain.contains('.')) else { return false };
+    let Ok(parsed) = parse_certificate(certificate) else { return false };
+    let Ok(Some(names)) = parsed.subject_alternative_name() else { return false };
+    let wildcard = format!("*.{domain}");
+    let mut names = names.value.general_names.iter();
+    names.any(|own| matches!(own, GeneralName::DNSName(own) if own.eq_ignore_ascii_case(&wildcard)))
 }
 
 /// Accepts any server that holds the key of its certificate (`-tls-skip-verify`).

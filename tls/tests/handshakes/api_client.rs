@@ -60,6 +60,20 @@ async fn server_of_a_trusted_ca_is_accepted_by_name_and_address() {
 }
 
 #[tokio::test]
+async fn wildcard_before_one_label_matches_one_label() {
+    let (ca, ca_key) = create_ca("test CA").unwrap();
+    let (cert, key) = issue_certificate(&ca, &ca_key, &["*.vault-internal".into()], &[], 1).unwrap();
+    let certificate = CertificateDer::from_pem_slice(cert.as_bytes()).unwrap();
+    let server = server(certificate, &PrivateKeyDer::from_pem_slice(key.as_bytes()).unwrap());
+    dial(&server, &trusting(&ca), "vault-0.vault-internal").await.established();
+    for host in ["vault-internal", "a.b.vault-internal", "vault-0.other", "vault-0.vault-internal.test"] {
+        dial(&server, &trusting(&ca), host).await.refused_by_client();
+    }
+    let (other_ca, _) = create_ca("other CA").unwrap();
+    dial(&server, &trusting(other_ca), "vault-0.vault-internal").await.refused_by_client();
+}
+
+#[tokio::test]
 async fn trusted_cas_of_all_sources_add_up() {
     let (server, ca) = issued_server();
     let directory = tempfile::tempdir().unwrap();
