@@ -166,17 +166,34 @@ impl Rebuild {
         }
     }
 
-    /// Removes the data of the node, except for its node id.
+    /// Removes the data of the node, except for its node id and for snapshots of an operator.
+    /// Returns the directory to which these snapshots were moved, if there are any.
     ///
     /// # Errors
     /// If files cannot be removed. The operation can be repeated.
-    pub fn remove_data(self) -> Result<(), CommandError> {
+    pub fn remove_data(self) -> Result<Option<PathBuf>, CommandError> {
         if self.stored_node_id().is_none()
             && let Ok(Some(member)) = self.member()
         {
             write_file_durably(&self.data_dir.join("node-id"), member.node_id.as_bytes(), 0o600)?;
         }
-        Ok(self.reset.run()?)
+        let kept = self.move_snapshots_away()?;
+        self.reset.run()?;
+        Ok(kept)
+    }
+
+    /// Renames `snapshots` if it has more than the node's temporary files. It may hold a snapshot
+    /// that waits for its unseal keys, or scheduled snapshots, and there may be no other copy.
+    fn move_snapshots_away(&self) -> Result<Option<PathBuf>, CommandError> {
+        let snapshots = self.data_dir.join("snapshots");
+        let mut entries = std::fs::read_dir(&snapshots).into_iter().flatten().flatten();
+        if entries.all(|entry| entry.file_name().to_string_lossy().starts_with("spool")) {
+            return Ok(None);
+        }
+        let kept = self.data_dir.join(format!("snapshots-kept-{}", keystead_raft::clock::wall_ms()));
+        std::fs::rename(&snapshots, &kept)
+            .map_err(|e| CommandError(format!("cannot rename {}: {e}", snapshots.display())))?;
+        Ok(Some(kept))
     }
 
     fn retry_join(&self) -> &[RetryJoin] {
@@ -290,5 +307,25 @@ mod tests {
         assert!(matches!(rebuild.member(), Ok(None)));
         rebuild.remove_data().unwrap_or_else(|f| panic!("{}", f.0));
         assert_eq!(std::fs::read(dir.path().join("node-id")).unwrap(), b"n7\n");
+    }
+
+    #[test]
+    fn directory_of_another_program_is_not_emptied() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::create_dir(dir.path().join("log")).unwrap();
+        let refusal = Rebuild::from_directory(dir.path()).err().unwrap().0;
+        assert!(refusal.contains("not a data directory"), "{refusal}");
+        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1);
+    }
+
+    #[test]
+    fn snapshots_of_an_operator_survive_a_rebuild() {
+        let dir = tempfile::tempdir().unwrap();
+        drop(keystead_storage::DataDir::open(dir.path()).unwrap());
+        std::fs::write(dir.path().join("snapshots/daily.snap"), "x").unwrap();
+        let rebuild = || Rebuild::from_directory(dir.path()).unwrap().remove_data().unwrap();
+        let kept = rebuild().unwrap();
+        assert_eq!(rebuild(), None);
+        assert!(kept.join("daily.snap").exists());
     }
 }

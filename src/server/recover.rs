@@ -11,6 +11,7 @@ pub use keystead_raft::recovery::RecoveryMode;
 use keystead_raft::{Identity, recovery};
 use keystead_storage::{
     DataDir, StorageError,
+    datadir::refuse_vault_data,
     files::{read_file, write_file_durably},
 };
 use serde::{Deserialize, Serialize};
@@ -84,11 +85,18 @@ impl SurvivorReport {
         }
     }
 
-    /// Writes the report to a file.
+    /// Writes the report to a file. It replaces only an earlier report or an empty file.
     ///
     /// # Errors
-    /// Errors of the file system.
+    /// If the file has other contents, and errors of the file system.
     pub fn write(&self, path: &Path) -> Result<(), CommandError> {
+        let is_empty = std::fs::metadata(path).is_ok_and(|about| about.is_file() && about.len() == 0);
+        if path.exists() && !is_empty && !(path.is_file() && Self::read(path).is_ok()) {
+            return Err(CommandError(format!(
+                "{} already exists and is not the report of a surviving node; choose another file",
+                path.display()
+            )));
+        }
         let text = serde_json::to_string_pretty(self)?;
         Ok(write_file_durably(path, format!("{text}\n").as_bytes(), 0o600)?)
     }
@@ -190,6 +198,7 @@ impl Survivor {
     /// If the directory does not belong to a member of a cluster, if a server is using it, or if
     /// the data is damaged.
     pub fn from_directory(path: &Path) -> Result<Self, CommandError> {
+        refuse_vault_data(path)?;
         // `DataDir::open` would create a missing directory.
         if Identity::load(path)?.is_none() {
             return Err(recovery::RecoveryError::NoMember { path: path.to_owned() }.into());
@@ -334,5 +343,16 @@ mod tests {
         let said = refusal(epoch);
         assert!(said.contains("already") && said.contains("raft rebuild"), "{said}");
         assert!(refusal(report(1, (3, 9))).contains("twice"));
+    }
+
+    #[test]
+    fn report_replaces_only_an_earlier_report() {
+        let dir = tempfile::tempdir().unwrap();
+        let (earlier, keys) = (dir.path().join("n1.json"), dir.path().join("keys.json"));
+        std::fs::write(&keys, "{}").unwrap();
+        assert!(report(1, (3, 10)).write(&keys).is_err());
+        assert_eq!(std::fs::read(&keys).unwrap(), b"{}");
+        report(1, (3, 10)).write(&earlier).unwrap();
+        report(1, (3, 11)).write(&earlier).unwrap();
     }
 }

@@ -40,6 +40,9 @@ const REMOVED: [&str; 11] = [
     "initialising",
 ];
 
+/// Files and directories (with a slash) by which the storage of Vault and OpenBao is recognized.
+const VAULT_FILES: [&str; 4] = ["vault.db", "raft/raft.db", "raft.db", "core/"];
+
 /// The data directory of a node, locked against other processes.
 ///
 /// The lock is held until the last clone is dropped. An open log and an open state have a clone.
@@ -74,6 +77,7 @@ impl DataDir {
         log_engine: Option<LogEngineName>,
     ) -> Result<Self, StorageError> {
         let path = path.into();
+        refuse_vault_data(&path)?;
         create_dir(&path)?;
         let lock = lock(&path)?;
         fsync_failure::recover(&path, &lock)?;
@@ -95,6 +99,11 @@ impl DataDir {
     /// Returns the storage engine that the Raft log of this directory uses.
     pub fn log_engine(&self) -> LogEngineName {
         self.log_engine
+    }
+
+    /// Whether a log or a state of this directory is open, or another clone of this value exists.
+    pub fn has_open_data(&self) -> bool {
+        Arc::strong_count(&self._lock) > 1
     }
 
     fn laid_out(self) -> Result<Self, StorageError> {
@@ -179,9 +188,19 @@ impl DataDirReset {
     /// Locks an existing data directory without opening the data in it.
     ///
     /// # Errors
-    /// [`StorageError::InUse`] if a server uses it, [`StorageError::Io`] if it cannot be read.
+    /// [`StorageError::InUse`] if a server uses it, [`StorageError::Io`] if it cannot be read,
+    /// [`StorageError::VaultData`] or [`StorageError::NoDataDir`] if another program wrote it.
     pub fn lock(path: &Path) -> Result<Self, StorageError> {
         fs::read_dir(path).map_err(|e| StorageError::io(format!("read {}", path.display()), e))?;
+        refuse_vault_data(path)?;
+        // Other directories have a `log` or a `state`, too.
+        let has_format =
+            fs::read(path.join("FORMAT")).is_ok_and(|text| text.starts_with(FORMAT_LINE.as_bytes()));
+        let has_identity = path.join("identity").is_file() && path.join("node-id").is_file();
+        let is_own = has_format || has_identity || path.join(DURABLE_TAIL).exists();
+        if !is_own && REMOVED.iter().any(|name| *name != "initialising" && path.join(name).exists()) {
+            return Err(StorageError::NoDataDir { path: path.to_owned() });
+        }
         Ok(Self { path: path.to_owned(), _lock: lock(path)? })
     }
 
@@ -239,6 +258,22 @@ pub fn reset_durable_tail(dir: &DataDir) -> Result<(), StorageError> {
     DurableTail::create(&dir.durable_tail_file())
 }
 
+/// Checks that a directory does not hold the storage of Vault or OpenBao. Writes nothing.
+///
+/// Such a directory would look empty, and a script that initializes it would overwrite the file
+/// with the unseal keys of that vault. A node that an earlier release initialized there still starts.
+///
+/// # Errors
+/// [`StorageError::VaultData`].
+pub fn refuse_vault_data(dir: &Path) -> Result<(), StorageError> {
+    match VAULT_FILES.into_iter().find(|name| dir.join(name).exists()) {
+        Some(found) if !dir.join("identity").is_file() => {
+            Err(StorageError::VaultData { path: dir.to_owned(), found })
+        }
+        _ => Ok(()),
+    }
+}
+
 /// Returns the path of the log or the state, if one of the two directories has files.
 pub fn find_data(dir: &Path) -> Option<PathBuf> {
     let has_files = |path: &PathBuf| fs::read_dir(path).is_ok_and(|mut entries| entries.next().is_some());
@@ -251,6 +286,7 @@ pub fn find_data(dir: &Path) -> Option<PathBuf> {
 /// [`StorageError::NewerFormat`] if a newer release wrote it, [`StorageError::Damaged`] if an older
 /// release wrote it or its format cannot be read.
 pub fn read_format(dir: &Path) -> Result<Option<LogEngineName>, StorageError> {
+    refuse_vault_data(dir)?;
     let path = dir.join("FORMAT");
     let Some(bytes) = read_bounded(&path, 256)? else {
         if let Some(used) = find_data(dir).or(Some(dir.join("identity")).filter(|path| path.exists())) {

@@ -59,6 +59,24 @@ pub enum StorageError {
         /// Engine in the configuration.
         configured: LogEngineName,
     },
+    /// The directory holds the storage of Vault or OpenBao.
+    #[error(
+        "{} holds the data of HashiCorp Vault or OpenBao ({found}), which Keystead cannot read; keep it and its unseal \
+         keys, give Keystead an empty directory, and copy the secrets from the running old server with `keystead migrate vault`",
+        path.display()
+    )]
+    VaultData {
+        /// The directory.
+        path: PathBuf,
+        /// The file or directory that shows this.
+        found: &'static str,
+    },
+    /// The directory has files of another program, with names that a data directory has, too.
+    #[error("{} is not a data directory of Keystead, so nothing was changed; check the path", path.display())]
+    NoDataDir {
+        /// The directory.
+        path: PathBuf,
+    },
     /// Another process uses the data directory.
     #[error("data directory {} is in use by another process; stop it or choose another path", path.display())]
     InUse {

@@ -45,11 +45,14 @@ pub fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
         return Err(invocation.fail("Nothing was changed."));
     }
     let next = next_steps(&rebuild);
-    rebuild.remove_data().map_err(|CommandError(why)| {
+    let kept = rebuild.remove_data().map_err(|CommandError(why)| {
         invocation.fail(&format!(
             "Error deleting the data: {why}\nRun this command again before you start the server."
         ))
     })?;
+    if let Some(kept) = kept {
+        invocation.ui.output(&format!("\nThe snapshots were not deleted. They are in {}.", kept.display()));
+    }
     invocation.ui.output(&next);
     Ok(0)
 }
