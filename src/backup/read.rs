@@ -33,6 +33,11 @@ pub enum BackupError {
     /// The input is not a snapshot archive.
     #[error("this is not a snapshot: {0}; use a file that `operator raft snapshot save` wrote")]
     NotABackup(String),
+    /// Vault or OpenBao wrote the archive.
+    #[error(
+        "this is not a snapshot of Keystead: it was made by another program; restore it into Vault or OpenBao, and copy the secrets from there with `keystead migrate vault`"
+    )]
+    OfVault,
     /// The archive is incomplete or was changed.
     #[error("the snapshot is damaged: {0}; use another one")]
     Damaged(String),
@@ -256,7 +261,7 @@ fn parse_meta(document: &[u8]) -> Result<Meta, BackupError> {
     let value: serde_json::Value =
         serde_json::from_slice(document).map_err(|_| BackupError::damaged("meta.json cannot be read"))?;
     let Some(ours) = value.get("Keystead") else {
-        return Err(BackupError::NotABackup("it was made by another program".to_owned()));
+        return Err(BackupError::OfVault);
     };
     let format =
         ours.get("format").and_then(serde_json::Value::as_u64).and_then(|found| u32::try_from(found).ok());

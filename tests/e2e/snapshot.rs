@@ -157,3 +157,21 @@ async fn a_broken_connection_does_not_block_the_next_client() {
     .await
     .unwrap();
 }
+
+#[tokio::test]
+async fn saving_a_snapshot_destroys_no_keys_and_no_other_vault() {
+    let one_node = || Box::pin(crate::common::one_node().ready());
+    let (cluster, other) = (one_node().await.unwrap(), one_node().await.unwrap());
+    let keys = cluster.directory().join("keys.json");
+    std::fs::write(&keys, "{}").unwrap();
+    let refused = snapshot(&cluster, 0, &["save", &keys.display().to_string()]).await;
+    assert!(refused.code == 2 && refused.stderr.contains("is not a snapshot"), "{refused:?}");
+    assert_eq!(std::fs::read(&keys).unwrap(), b"{}");
+
+    save(&cluster, 0, "daily.snap").await;
+    let path = save(&cluster, 0, "daily.snap").await;
+    let last = std::fs::read(&path).unwrap();
+    let saved = snapshot(&other, 0, &["save", &path.display().to_string()]).await;
+    let kept = saved.stderr.trim().trim_end_matches('.').rsplit(' ').next().unwrap();
+    assert_eq!((saved.code, std::fs::read(kept).unwrap()), (0, last));
+}

@@ -3,7 +3,7 @@
 use std::{
     fs::{File, OpenOptions},
     io::{self, Write as _},
-    os::unix::fs::OpenOptionsExt as _,
+    os::unix::fs::{FileTypeExt as _, OpenOptionsExt as _},
     path::{Path, PathBuf},
     time::{Duration, Instant},
 };
@@ -69,13 +69,23 @@ struct PendingFile {
 }
 
 impl PendingFile {
+    /// Creates the file. It may replace only a snapshot or an empty file, and never a key file.
     fn create(path: &Path) -> io::Result<Self> {
+        let kind = std::fs::metadata(path).map(|about| about.file_type());
+        if kind.is_ok_and(|kind| kind.is_fifo() || kind.is_char_device()) {
+            // A pipe such as /dev/stdout gets the data directly.
+            let file = OpenOptions::new().write(true).open(path)?;
+            return Ok(Self { file, temporary: PathBuf::new(), path: path.to_owned(), done: true });
+        }
+        // A symbolic link stays. A file that does not exist yet has no canonical path.
+        let path = &std::fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
         let mut name = path.file_name().ok_or(io::ErrorKind::IsADirectory)?.to_owned();
         name.push(format!(".{}.tmp", std::process::id()));
         let temporary = path.with_file_name(name);
         if path.is_dir() {
             return Err(io::ErrorKind::IsADirectory.into());
         }
+        existing_snapshot(path)?;
         let file = OpenOptions::new().create_new(true).write(true).mode(0o600).open(&temporary)?;
         Ok(Self { file, temporary, path: path.to_owned(), done: false })
     }
@@ -85,12 +95,49 @@ impl PendingFile {
     }
 
     /// Gives the file its final name after all data is on disk.
-    fn finish(mut self) -> io::Result<()> {
+    /// A snapshot of another vault with that name may be the last one. It gets the returned name.
+    fn finish(mut self) -> io::Result<Option<PathBuf>> {
+        if self.done {
+            return Ok(None);
+        }
         self.file.sync_all()?;
+        let mut kept = None;
+        if let Some(vault) = existing_snapshot(&self.path)?
+            && existing_snapshot(&self.temporary)? != Some(vault)
+        {
+            let mut name = self.path.clone().into_os_string();
+            name.push(format!(".replaced-{}", keystead_raft::clock::wall_ms()));
+            std::fs::rename(&self.path, &name)?;
+            kept = Some(name.into());
+        }
         std::fs::rename(&self.temporary, &self.path)?;
         self.done = true;
         let dir = self.path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
-        File::open(dir)?.sync_all()
+        File::open(dir)?.sync_all()?;
+        Ok(kept)
+    }
+}
+
+/// Returns the id of the vault whose snapshot is in a file. It is empty for a snapshot of Vault.
+/// `None` if the file is missing or empty.
+///
+/// # Errors
+/// If the file has other contents.
+fn existing_snapshot(path: &Path) -> io::Result<Option<String>> {
+    let file = match File::open(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        other => other?,
+    };
+    let about = file.metadata()?;
+    if about.is_file() && about.len() == 0 {
+        return Ok(None);
+    }
+    match backup::read_meta(file) {
+        Ok(meta) => Ok(Some(meta.keystead.vault_id)),
+        Err(BackupError::OfVault | BackupError::Newer { .. }) => Ok(Some(String::new())),
+        Err(_) => {
+            Err(io::Error::other("it already exists and is not a snapshot; delete it or choose another file"))
+        }
     }
 }
 
@@ -143,7 +190,10 @@ pub fn save_to(ui: &mut Ui<'_>, session: &Session, path: &Path) -> Result<(), Sa
     });
     ui.progress("");
     saved.map_err(SaveError::Api)?;
-    file.finish().map_err(|error| failed("writing", error))
+    if let Some(kept) = file.finish().map_err(|error| failed("writing", error))? {
+        ui.warn(&format!("The file had a snapshot of another vault, which is now in {}.", kept.display()));
+    }
+    Ok(())
 }
 
 /// Reads a whole snapshot file, and passes each item to `sink`.
