@@ -4,6 +4,7 @@ use std::fmt;
 use std::net::{IpAddr, Ipv6Addr};
 
 use super::section::printable;
+use super::template;
 
 /// The address of a listener: an IP address or host name, and a port.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -20,12 +21,7 @@ impl ListenAddress {
     /// # Errors
     /// A phrase that follows the name of the key, such as `has no port`.
     pub fn parse(text: &str) -> Result<Self, String> {
-        if text.contains("{{") {
-            return Err(
-                "is an address template (go-sockaddr), which is not supported; write the address itself"
-                    .into(),
-            );
-        }
+        let text = &template::expand(text)?;
         let example = "write it as \"127.0.0.1:8200\", \"[::1]:8200\" or \":8200\"";
         if let Some((scheme, _)) = text.split_once("://") {
             return Err(format!("has a scheme ({}://), but takes host and port only", printable(scheme)));
@@ -56,6 +52,19 @@ impl ListenAddress {
     pub fn next_port(&self) -> Option<Self> {
         let port = if self.port == 0 { 0 } else { self.port.checked_add(1)? };
         Some(Self { host: self.host.clone(), port })
+    }
+
+    /// Whether the host stands for all addresses of the machine.
+    #[must_use]
+    pub fn is_wildcard(&self) -> bool {
+        self.host.parse::<IpAddr>().is_ok_and(|ip| ip.is_unspecified())
+    }
+
+    /// Returns the address at which this machine reaches the listener: loopback for a wildcard.
+    #[must_use]
+    pub fn local(&self) -> Self {
+        let host = if self.is_wildcard() { "127.0.0.1" } else { self.host.as_str() };
+        Self { host: host.to_owned(), port: self.port }
     }
 
     /// Whether two listeners cannot use these addresses at the same time.
@@ -149,6 +158,7 @@ impl IpRange {
 /// # Errors
 /// A phrase that follows the name of the key, such as `has no port`.
 pub fn api_url(text: &str) -> Result<String, String> {
+    let text = &template::expand(text)?;
     let (scheme, rest) = text.split_once("://").ok_or_else(|| no_scheme(text))?;
     if !matches!(scheme, "http" | "https") {
         return Err(format!("has the scheme {}; it must be https or http", quoted(scheme)));
@@ -168,6 +178,7 @@ pub fn api_url(text: &str) -> Result<String, String> {
 /// # Errors
 /// A phrase that follows the name of the key, such as `has no port`.
 pub fn cluster_url(text: &str) -> Result<String, String> {
+    let text = &template::expand(text)?;
     let (scheme, rest) = text.split_once("://").ok_or_else(|| no_scheme(text))?;
     if !matches!(scheme, "http" | "https") {
         return Err(format!("has the scheme {}; it must be https", quoted(scheme)));
@@ -271,7 +282,7 @@ mod tests {
             ("127.0.0.1:+1", "port"),
             ("http://127.0.0.1:8200", "scheme"),
             ("a b:1", "not a host"),
-            ("{{ GetPrivateIP }}:8200", "template"),
+            ("{{ GetAnyIP }}:8200", "template"),
         ] {
             let error = ListenAddress::parse(text).expect_err(text);
             assert!(error.contains(phrase), "{text}: {error}");

@@ -10,7 +10,7 @@ use super::error::{ConfigError, ConfigWarning};
 use super::hcl::Value;
 use super::section::{Block, KeySupport, Keys, Section, nearest, printable, strings_of};
 
-use KeySupport::{NotNeeded, NotYet, Supported};
+use KeySupport::{NotNeeded, NotYet, Supported, Unenforced};
 
 /// A `listener` block.
 #[derive(Debug, Clone)]
@@ -267,10 +267,10 @@ pub(super) const TCP_KEYS: Keys = &[
     ("cors_enabled", NotYet),
     ("cors_allowed_origins", NotYet),
     ("cors_allowed_headers", NotYet),
-    ("chroot_namespace", NotYet),
-    ("redact_addresses", NotYet),
-    ("redact_cluster_name", NotYet),
-    ("redact_version", NotYet),
+    ("chroot_namespace", Unenforced),
+    ("redact_addresses", Unenforced),
+    ("redact_cluster_name", Unenforced),
+    ("redact_version", Unenforced),
     ("disable_replication_status_endpoints", NotYet),
     ("disable_unauthed_rekey_endpoints", Supported),
     ("disable_unauthed_generate_root_endpoints", Supported),
@@ -295,6 +295,16 @@ pub(super) const UNIX_KEYS: Keys = &[
     ("socket_mode", Supported),
     ("socket_user", Supported),
     ("socket_group", Supported),
+];
+
+/// The restrictions of a `listener "tcp"` that a `listener "unix"` does not enforce.
+const TCP_ONLY_KEYS: Keys = &[
+    ("require_request_header", Unenforced),
+    ("tls_require_and_verify_client_cert", Unenforced),
+    ("client_authorized_addrs", Unenforced),
+    ("disable_unauthed_rekey_endpoints", Unenforced),
+    ("disable_unauthed_generate_root_endpoints", Unenforced),
+    ("disable_unauthed_unseal_reset", Unenforced),
 ];
 
 /// The known keys of the block `telemetry` in a `listener "tcp"`.
@@ -328,7 +338,12 @@ pub(super) fn read_all(
             for (address, name) in
                 [Some(api), Some(cluster).filter(|_| uses_cluster_port)].into_iter().flatten()
             {
-                if let Some((_, other)) = taken.iter().find(|(other, _)| other.collides_with(address)) {
+                // Listeners may share a cluster address, because only one cluster port is opened.
+                let is_cluster = |name: &str| name.starts_with("the cluster");
+                let collides = |(other, of): &&(ListenAddress, String)| {
+                    other.collides_with(address) && !(is_cluster(of) && is_cluster(&name))
+                };
+                if let Some((_, other)) = taken.iter().find(collides) {
                     let text =
                         format!("{address} is used twice: as {other}, and as {name}; change one of them");
                     return Err(block.location.error(text));
@@ -359,11 +374,12 @@ fn tcp(block: &Block<'_>, warnings: &mut Vec<ConfigWarning>) -> Result<TcpListen
                 .error("\"cluster_address\" is required, because there is no port after 65535 for it")
         })?,
     };
-    let max_request_size = section.unsigned("max_request_size")?.filter(|size| *size > 0);
+    let max_request_size =
+        section.unsigned_or_default("max_request_size", warnings)?.filter(|size| *size > 0);
     Ok(TcpListenerConfig {
         address,
         cluster_address,
-        tls: tls(&section, block)?,
+        tls: tls(&section, block, warnings)?,
         max_request_size_bytes: max_request_size.unwrap_or(DEFAULT_MAX_REQUEST_SIZE_BYTES),
         max_request_duration: section.duration("max_request_duration")?.filter(|limit| !limit.is_zero()),
         require_request_header: section.boolean("require_request_header")?.unwrap_or(false),
@@ -408,24 +424,37 @@ fn listener_metrics(
     Ok(metrics)
 }
 
-fn tls(section: &Section<'_>, block: &Block<'_>) -> Result<Option<ListenerTls>, ConfigError> {
+fn tls(
+    section: &Section<'_>,
+    block: &Block<'_>,
+    warnings: &mut Vec<ConfigWarning>,
+) -> Result<Option<ListenerTls>, ConfigError> {
     let path = |key: &str| section.string(key).map(|path| path.map(PathBuf::from));
     let (cert_file, key_file) = (path("tls_cert_file")?, path("tls_key_file")?);
     let client_ca_file = path("tls_client_ca_file")?;
     let require_and_verify_client_cert =
         section.boolean("tls_require_and_verify_client_cert")?.unwrap_or(false);
     let disable_client_certs = section.boolean("tls_disable_client_certs")?.unwrap_or(false);
-    let min_version = section.parsed_text("tls_min_version", tls_version)?.unwrap_or(TlsVersion::Tls12);
-    let max_version = section.parsed_text("tls_max_version", tls_version)?;
-    let cipher_suites = cipher_suites(section)?;
+    let blame = |key: &str| section.location(key).unwrap_or(&block.location);
     if section.boolean("tls_disable")?.unwrap_or(false) {
+        if require_and_verify_client_cert {
+            let text = "tls_require_and_verify_client_cert cannot be enforced with tls_disable; keep one";
+            return Err(blame("tls_require_and_verify_client_cert").error(text));
+        }
         return Ok(None);
     }
+    let min_version = if matches!(section.string("tls_min_version")?.as_deref(), Some("tls10" | "tls11")) {
+        section.warn("tls_min_version", "is insecure and not supported; \"tls12\" is used", warnings);
+        TlsVersion::Tls12
+    } else {
+        section.parsed_text("tls_min_version", tls_version)?.unwrap_or(TlsVersion::Tls12)
+    };
+    let max_version = section.parsed_text("tls_max_version", tls_version)?;
+    let cipher_suites = cipher_suites(section, warnings)?;
     let missing = |key: &str| {
         let remedy = "(or tls_disable = true, which sends secrets unencrypted)";
         block.location.error(format!("listener \"tcp\" needs \"{key}\" {remedy}"))
     };
-    let blame = |key: &str| section.location(key).unwrap_or(&block.location);
     if require_and_verify_client_cert && disable_client_certs {
         let text = "tls_disable_client_certs and tls_require_and_verify_client_cert cannot be used together; keep one";
         return Err(blame("tls_disable_client_certs").error(text));
@@ -473,24 +502,29 @@ const CIPHER_SUITES: &[&str] = &[
     "TLS_CHACHA20_POLY1305_SHA256",
 ];
 
-fn cipher_suites(section: &Section<'_>) -> Result<Vec<String>, ConfigError> {
+/// Returns the configured cipher suites that rustls has. Without the others, the list is stricter.
+fn cipher_suites(
+    section: &Section<'_>,
+    warnings: &mut Vec<ConfigWarning>,
+) -> Result<Vec<String>, ConfigError> {
     let key = "tls_cipher_suites";
-    let mut suites = section.strings(key)?;
-    for suite in &mut suites {
-        // Go also has an older name for these two.
-        if suite.ends_with("_CHACHA20_POLY1305") {
-            suite.push_str("_SHA256");
-        }
-        if !CIPHER_SUITES.contains(&suite.as_str()) {
-            let at = section.location(key).expect("a key whose value has just been read is there");
-            let list = CIPHER_SUITES.join(", ");
-            let place = section.describe(key);
-            return Err(at.error(format!(
-                "{place} has \"{}\", which is not supported; supported are {list}",
-                printable(suite)
-            )));
-        }
+    // Go also has an older name for these two.
+    let renamed =
+        |suite: String| if suite.ends_with("_CHACHA20_POLY1305") { suite + "_SHA256" } else { suite };
+    let (suites, others): (Vec<_>, Vec<_>) = section
+        .strings(key)?
+        .into_iter()
+        .map(renamed)
+        .partition(|suite| CIPHER_SUITES.contains(&suite.as_str()));
+    let Some(other) = others.first() else { return Ok(suites) };
+    let phrase = format!("has \"{}\", which is not supported", printable(other));
+    // An empty list would permit all suites.
+    if suites.is_empty() {
+        let at = section.location(key).expect("a key whose value has just been read is there");
+        let list = CIPHER_SUITES.join(", ");
+        return Err(at.error(format!("{} {phrase}; supported are {list}", section.describe(key))));
     }
+    section.warn(key, &format!("{phrase}; only {} are offered", suites.join(", ")), warnings);
     Ok(suites)
 }
 
@@ -601,7 +635,14 @@ fn custom_response_headers(section: &Section<'_>) -> Result<Vec<StatusHeaders>, 
 }
 
 fn unix(block: &Block<'_>, warnings: &mut Vec<ConfigWarning>) -> Result<UnixListenerConfig, ConfigError> {
-    let section = block.open("listener \"unix\"", &[UNIX_KEYS, TCP_KEYS], warnings)?;
+    let section = block.open("listener \"unix\"", &[UNIX_KEYS, TCP_ONLY_KEYS, TCP_KEYS], warnings)?;
+    if let Some(telemetry) = section.block("telemetry")? {
+        let metrics = listener_metrics(&telemetry, warnings)?;
+        if metrics.disallowed || metrics.only {
+            let text = "disallow_metrics and metrics_only are supported only in a listener \"tcp\"";
+            return Err(telemetry.location.error(text));
+        }
+    }
     for key in ["tls_cert_file", "tls_key_file", "tls_client_ca_file"] {
         if let Some(at) = section.location(key) {
             warnings.push(

@@ -10,7 +10,7 @@
 //!   block.
 //! - `key_service` has the types of `seal "awskms"` and `seal "transit"`, `secret_source` that of
 //!   secrets in files and variables.
-//! - `environment` applies the environment variables.
+//! - `environment` applies the environment variables, and `template` the address templates.
 //!
 //! To add a key, add it to the table of its block, add a field to the type, and read it in the
 //! function that builds the type.
@@ -34,6 +34,7 @@ mod service_registration;
 mod source;
 mod storage;
 mod telemetry;
+mod template;
 #[cfg(test)]
 mod tests;
 mod value;
@@ -51,8 +52,8 @@ pub use listener::{
     XForwardedFor,
 };
 pub use seal::{
-    DEFAULT_KEY_LABEL, DEFAULT_SEAL_TIMEOUT, FileSealConfig, OaepHash, Pkcs11Config, SealStanza,
-    SealStanzaKind, WrapMechanism, pkcs11_from_env,
+    DEFAULT_KEY_LABEL, DEFAULT_SEAL_TIMEOUT, DISABLED_SUFFIX, FileSealConfig, OaepHash, Pkcs11Config,
+    SealStanza, SealStanzaKind, WrapMechanism, pkcs11_from_env,
 };
 pub use secret_source::SecretSource;
 pub use section::nearest;

@@ -90,6 +90,9 @@ pub struct Pkcs11Config {
     pub timeout: Duration,
 }
 
+/// End of the name of a disabled seal whose name an enabled seal has taken over.
+pub const DISABLED_SUFFIX: &str = "-disabled";
+
 /// Default label of the key with which an HSM wraps the root key.
 pub const DEFAULT_KEY_LABEL: &str = "keystead";
 
@@ -271,6 +274,15 @@ pub(super) fn read(
         stanzas.push((Some(stanza.location.clone()), stanza.read(&environment, use_variables, warnings)?));
     }
     stanzas.extend(environment.stanza(&seal_blocks)?.map(|stanza| (None, stanza)));
+    // As in Vault, a seal may be replaced by another one of its type without any `name`.
+    let enabled: Vec<_> = stanzas
+        .iter()
+        .filter(|(_, stanza)| !stanza.disabled)
+        .map(|(_, stanza)| stanza.name.clone())
+        .collect();
+    for (_, stanza) in stanzas.iter_mut().filter(|(_, old)| old.disabled && enabled.contains(&old.name)) {
+        stanza.name.push_str(DISABLED_SUFFIX);
+    }
     for (index, (at, stanza)) in stanzas.iter().enumerate() {
         if stanzas[..index].iter().any(|(_, other)| other.name == stanza.name) {
             let message = format!(

@@ -20,6 +20,8 @@ pub(super) enum KeySupport {
     NotYet,
     /// It is accepted with a warning that it is not needed. Contains the reason.
     NotNeeded(&'static str),
+    /// It restricts access and is not enforced. So it is an error, unless it is empty or false.
+    Unenforced,
 }
 
 /// The known keys of a configuration block, and whether Keystead supports each of them.
@@ -93,6 +95,14 @@ impl<'t> Section<'t> {
                     warnings.push(ConfigWarning { is_unknown: true, ..warning });
                 }
                 Some((_, KeySupport::Supported)) => {}
+                Some((_, KeySupport::Unenforced)) => {
+                    if !matches!(entry.value, Value::Scalar(text) if value::boolean(text) == Ok(false)) {
+                        let text = format!(
+                            "{place} is not supported, and the server would be less protected than this file says; remove it to start without it"
+                        );
+                        return Err(entry.location.error(text));
+                    }
+                }
                 Some((_, KeySupport::NotYet)) => {
                     let text = format!("{place} is accepted, but has no effect yet");
                     warnings.push(entry.location.warning(entry.key, &text));
@@ -131,6 +141,53 @@ impl<'t> Section<'t> {
     /// Returns the value of a key as a non-negative integer.
     pub(super) fn unsigned(&self, key: &str) -> Result<Option<u64>, ConfigError> {
         self.parsed(key, value::unsigned)
+    }
+
+    /// Like [`Section::unsigned`], but a value above `max` becomes `max`, with a warning.
+    pub(super) fn at_most(
+        &self,
+        key: &str,
+        max: u64,
+        warnings: &mut Vec<ConfigWarning>,
+    ) -> Result<Option<u64>, ConfigError> {
+        let number = self.unsigned(key)?;
+        if number.is_some_and(|number| number > max) {
+            self.warn(key, &format!("is above the maximum; {max} is used"), warnings);
+        }
+        Ok(number.map(|number| number.min(max)))
+    }
+
+    /// Like [`Section::unsigned`], but a negative value counts as missing, with a warning.
+    pub(super) fn unsigned_or_default(
+        &self,
+        key: &str,
+        warnings: &mut Vec<ConfigWarning>,
+    ) -> Result<Option<u64>, ConfigError> {
+        let is_negative = |text: &str| text.parse::<i64>().is_ok_and(|number| number < 0);
+        if self.scalar(key)?.is_some_and(|(_, text)| is_negative(text)) {
+            self.warn(key, "is negative, which is not supported; the default is used", warnings);
+            return Ok(None);
+        }
+        self.unsigned(key)
+    }
+
+    /// Like [`Section::parsed_text`], but an invalid value counts as missing, with a warning.
+    ///
+    /// Only for settings without which the server works safely.
+    pub(super) fn parsed_or_ignored<T>(
+        &self,
+        key: &str,
+        parse: impl Fn(&str) -> Result<T, String>,
+        warnings: &mut Vec<ConfigWarning>,
+    ) -> Result<Option<T>, ConfigError> {
+        let Some(text) = self.string(key)? else { return Ok(None) };
+        Ok(parse(&text).inspect_err(|why| self.warn(key, &format!("{why}; it is ignored"), warnings)).ok())
+    }
+
+    /// Adds a warning about a key that the block has. `phrase` follows the name of the key.
+    pub(super) fn warn(&self, key: &str, phrase: &str, warnings: &mut Vec<ConfigWarning>) {
+        let text = format!("{} {phrase}", self.describe(key));
+        warnings.extend(self.location(key).map(|at| at.warning(key, &text)));
     }
 
     /// Returns the value of a key as a duration.

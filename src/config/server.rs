@@ -1,18 +1,19 @@
 //! The top level of the configuration.
 
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use super::address;
+use super::address::{self, ListenAddress};
 use super::error::{ConfigError, ConfigWarning};
-use super::listener::{self, ListenerConfig};
+use super::listener::{self, ListenerConfig, TcpListenerConfig};
 use super::seal::{self, SealStanza};
 use super::section::{Entry, KeySupport, Keys, Section, printable};
 use super::service_registration::{self, PodConfig};
 use super::storage::{self, StorageBlock, StorageConfig};
 use super::telemetry::{self, TelemetryConfig};
 
-use KeySupport::{NotNeeded, NotYet, Supported};
+use KeySupport::{NotNeeded, NotYet, Supported, Unenforced};
 
 /// The configuration of a server.
 #[derive(Debug, Clone)]
@@ -271,6 +272,27 @@ impl ServerConfig {
             warnings: Vec::new(),
         }
     }
+
+    /// Returns the TCP listener that has the cluster port. `None` without a TCP listener.
+    ///
+    /// Vault opens a cluster port for each listener, and Keystead only one: the one that fits
+    /// `cluster_addr` best. A listener on the loopback interface is often the first in the file.
+    #[must_use]
+    pub fn cluster_listener(&self) -> Option<&TcpListenerConfig> {
+        let advertised = self.cluster_addr.as_deref().and_then(|url| url.strip_prefix("https://"));
+        let advertised = advertised.and_then(|address| ListenAddress::parse(address).ok());
+        let distance = |tcp: &&TcpListenerConfig| {
+            let (bound, advertised) = (&tcp.cluster_address, advertised.as_ref()?);
+            let is_loopback =
+                bound.host == "localhost" || bound.host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
+            Some((!bound.collides_with(advertised), is_loopback, bound.port != advertised.port))
+        };
+        let listeners = self.listeners.iter().filter_map(|listener| match listener {
+            ListenerConfig::Tcp(tcp) => Some(&**tcp),
+            ListenerConfig::Unix(_) => None,
+        });
+        listeners.min_by_key(distance)
+    }
 }
 
 /// The known keys at the top level of the configuration.
@@ -338,7 +360,7 @@ pub(super) const KEYS: Keys = &[
     ("allow_audit_log_prefixing", NotYet),
     ("unsafe_allow_api_audit_creation", NotYet),
     ("unsafe_cross_namespace_identity", NotYet),
-    ("audit", NotYet),
+    ("audit", Unenforced),
     ("initialize", NotYet),
 ];
 
@@ -377,7 +399,11 @@ fn read_entries(
     let mut config = ServerConfig::new(block.storage, listeners);
     config.seals = seals;
     config.api_addr = section.parsed_text("api_addr", address::api_url)?.or(block.api_addr);
-    config.cluster_addr = section.parsed_text("cluster_addr", address::cluster_url)?.or(block.cluster_addr);
+    let cluster_addr = match is_raft {
+        true => section.parsed_text("cluster_addr", address::cluster_url)?,
+        false => section.parsed_or_ignored("cluster_addr", address::cluster_url, warnings)?,
+    };
+    config.cluster_addr = cluster_addr.or(block.cluster_addr);
     config.cluster_name = section.string("cluster_name")?;
     config.disable_clustering = section.boolean("disable_clustering")?.unwrap_or(block.disable_clustering);
     if config.disable_clustering && is_raft {
@@ -389,7 +415,7 @@ fn read_entries(
     config.pid_file = section.string("pid_file")?.map(PathBuf::from);
     config.telemetry = telemetry::read(&section, warnings)?;
     config.pod = service_registration::read(&section, env, warnings)?;
-    read_logging(&section, &mut config)?;
+    read_logging(&section, &mut config, warnings)?;
     read_limits(&section, &mut config)?;
     read_switches(&section, &mut config, warnings)?;
     Ok(config)
@@ -435,7 +461,11 @@ fn linearizable_reads(text: &str) -> Result<LinearizableReads, String> {
     }
 }
 
-fn read_logging(section: &Section<'_>, config: &mut ServerConfig) -> Result<(), ConfigError> {
+fn read_logging(
+    section: &Section<'_>,
+    config: &mut ServerConfig,
+    warnings: &mut Vec<ConfigWarning>,
+) -> Result<(), ConfigError> {
     config.log_level = section.parsed_text("log_level", LogLevel::parse)?.unwrap_or(LogLevel::Info);
     config.log_format = section.parsed_text("log_format", LogFormat::parse)?.unwrap_or(LogFormat::Text);
     config.log_file = section.string("log_file")?.map(PathBuf::from);
@@ -450,7 +480,7 @@ fn read_logging(section: &Section<'_>, config: &mut ServerConfig) -> Result<(), 
     config.log_rotation = LogRotation {
         duration: section.duration("log_rotate_duration")?,
         bytes: section.unsigned("log_rotate_bytes")?,
-        max_files: section.unsigned("log_rotate_max_files")?,
+        max_files: section.unsigned_or_default("log_rotate_max_files", warnings)?,
     };
     Ok(())
 }

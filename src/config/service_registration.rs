@@ -23,10 +23,11 @@ pub(super) fn read(
     let Some(block) = server.labelled("service_registration")?.into_iter().next() else { return Ok(None) };
     if block.label != "kubernetes" {
         let text = format!(
-            "service_registration \"{}\" is not supported; use \"kubernetes\", or remove this block",
+            "service_registration \"{}\" is not supported, so this node is not registered there",
             printable(block.label)
         );
-        return Err(block.location.error(text));
+        warnings.push(block.location.warning("service_registration", &text));
+        return Ok(None);
     }
     let section = block.open("service_registration \"kubernetes\"", &[KEYS], warnings)?;
     let setting = |variable: &str, key: &str| match env(variable).filter(|value| !value.is_empty()) {

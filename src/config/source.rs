@@ -35,13 +35,14 @@ pub(super) fn read(paths: &[PathBuf]) -> Result<Vec<File>, ConfigError> {
             continue;
         }
         let found = list(path).map_err(|error| unreadable(path, error))?;
-        if found.is_empty() {
-            let message = format!("{} contains no file whose name ends in .hcl or .json", path.display());
-            return Err(ConfigError::Incomplete { message });
-        }
         for path in found {
             files.push(read_file(&path)?);
         }
+    }
+    // As in Vault, an empty directory beside other files is no error.
+    if files.is_empty() {
+        let message = format!("{} contains no file whose name ends in .hcl or .json", paths[0].display());
+        return Err(ConfigError::Incomplete { message });
     }
     Ok(files)
 }

@@ -4,6 +4,7 @@ use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use keystead_raft::identity::MAX_ENTRY_SIZE;
 use keystead_storage::LogEngineName;
 use zeroize::Zeroizing;
 
@@ -12,6 +13,9 @@ use super::error::{ConfigError, ConfigWarning, Location};
 use super::section::{Block, KeySupport, Keys, Section, nearest, printable};
 
 use KeySupport::{NotNeeded, NotYet, Supported};
+
+/// Largest `performance_multiplier`, which gives the slowest elections.
+const MAX_MULTIPLIER: u64 = 10;
 
 /// The `storage` block: type and settings of the storage.
 #[derive(Debug, Clone)]
@@ -48,6 +52,8 @@ pub struct RaftStorageConfig {
     pub node_id: Option<String>,
     /// Nodes through which this one joins a cluster.
     pub retry_join: Vec<RetryJoin>,
+    /// Whether a `retry_join` block has only `auto_join`, which finds no nodes.
+    pub auto_join: bool,
     /// Whether to join as a permanent non-voter.
     pub retry_join_as_non_voter: bool,
     /// Whether this node becomes leader as soon as it is ready and stable.
@@ -84,6 +90,7 @@ impl RaftStorageConfig {
             path,
             node_id: None,
             retry_join: Vec::new(),
+            auto_join: false,
             retry_join_as_non_voter: false,
             preferred_leader: false,
             snapshot_directory: None,
@@ -280,17 +287,22 @@ fn raft(
     path: PathBuf,
     warnings: &mut Vec<ConfigWarning>,
 ) -> Result<RaftStorageConfig, ConfigError> {
+    let retry_join = retry_joins(section, warnings)?;
+    let multiplier = section.at_most("performance_multiplier", MAX_MULTIPLIER, warnings)?;
     let config = RaftStorageConfig {
         path,
         node_id: section.parsed_text("node_id", node_id)?,
-        retry_join: retry_joins(section, warnings)?,
+        auto_join: retry_join.len() < section.blocks("retry_join")?.len(),
+        retry_join,
         retry_join_as_non_voter: section.boolean("retry_join_as_non_voter")?.unwrap_or(false),
         preferred_leader: section.boolean("preferred_leader")?.unwrap_or(false),
         snapshot_directory: section.parsed_text("snapshot_directory", absolute_path)?,
         log_engine: section.parsed("log_engine", str::parse)?,
-        performance_multiplier: section.parsed("performance_multiplier", performance_multiplier)?.flatten(),
-        max_entry_size_bytes: section.parsed("max_entry_size", positive)?,
-        snapshot_threshold: section.parsed("snapshot_threshold", positive)?,
+        performance_multiplier: multiplier
+            .and_then(|factor| u8::try_from(factor).ok())
+            .filter(|factor| *factor > 0),
+        max_entry_size_bytes: section.at_most("max_entry_size", MAX_ENTRY_SIZE, warnings)?,
+        snapshot_threshold: section.unsigned("snapshot_threshold")?,
         snapshot_interval: section.duration("snapshot_interval")?,
         trailing_logs: section.unsigned("trailing_logs")?,
         autopilot_reconcile_interval: section.duration("autopilot_reconcile_interval")?,
@@ -299,7 +311,7 @@ fn raft(
         autopilot_redundancy_zone: section.string("autopilot_redundancy_zone")?,
     };
     let at = section.location("retry_join_as_non_voter").filter(|_| config.retry_join_as_non_voter);
-    if let Some(at) = at.filter(|_| config.retry_join.is_empty()) {
+    if let Some(at) = at.filter(|_| config.retry_join.is_empty() && !config.auto_join) {
         return Err(at.error(NON_VOTER_NEEDS_RETRY_JOIN));
     }
     Ok(config)
@@ -322,21 +334,6 @@ pub(super) fn node_id(text: &str) -> Result<String, String> {
         return Err(format!("must be 1 to {longest} visible ASCII characters, without spaces"));
     }
     Ok(text.to_owned())
-}
-
-fn performance_multiplier(text: &str) -> Result<Option<u8>, String> {
-    match text.parse::<u8>() {
-        Ok(0) => Ok(None),
-        Ok(multiplier @ 1..=10) => Ok(Some(multiplier)),
-        _ => Err("must be a number from 1 (fastest) to 10".to_owned()),
-    }
-}
-
-fn positive(text: &str) -> Result<u64, String> {
-    match super::value::unsigned(text)? {
-        0 => Err("must be greater than 0".to_owned()),
-        number => Ok(number),
-    }
 }
 
 fn retry_joins(

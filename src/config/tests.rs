@@ -371,16 +371,13 @@ fn invalid_values_are_reported_with_the_remedy() {
         (with_top("max_lease_ttl = \"1h\""), "is longer than max_lease_ttl"),
         (with_top("linearizable_reads = \"maybe\""), "must be \"lease\" or \"quorum\""),
         (with_top("telemetry = \"on\""), "must be a block"),
-        (with_top("telemetry {\nstatsd_address = \"localhost\"\n}"), "must be HOST:PORT"),
         (with_top("api_addr = \"127.0.0.1:8200\""), "has no scheme: write \"https://127.0.0.1:8200\""),
-        (with_top("cluster_addr = \"https://node1\""), "has no port"),
+        (with_raft("") + "cluster_addr = \"https://node1\"", "has no port"),
         (with_top("seal \"transit\" { token = \"hunter2\" }"), "seal \"transit\" needs \"address\""),
         (with_top("seal \"pkcs1\" {}"), "did you mean \"pkcs11\"?"),
         (with_top("ui = true\nui = false"), "vault.hcl:4: \"ui\" is given twice (first on line 3)"),
         (with_raft(" node_id = \"a b\""), "visible ASCII"),
         (with_raft(&format!(" node_id = \"{}\"", "x".repeat(129))), "1 to 128"),
-        (with_raft(" performance_multiplier = 11"), "from 1 (fastest) to 10"),
-        (with_raft(" max_entry_size = 0"), "greater than 0"),
         (with_raft(" retry_join {}"), "needs \"leader_api_addr\""),
         (with_raft(" retry_join { leader_api_addr = \"10.0.0.2:8200\" }"), "has no scheme"),
         (with_raft(" retry_join = \"x\""), "must be a block"),
@@ -392,7 +389,7 @@ fn invalid_values_are_reported_with_the_remedy() {
         ),
         (with_listener(""), "vault.hcl:2: listener \"tcp\" needs \"tls_cert_file\""),
         (with_listener(" tls_cert_file = \"c\""), "needs \"tls_key_file\""),
-        (with_listener(" tls_min_version = \"tls10\"\n tls_disable = 1"), "not supported"),
+        (with_listener(" tls_max_version = \"tls10\""), "not supported"),
         (
             with_listener(
                 " tls_cert_file = \"c\"\n tls_key_file = \"k\"\n tls_min_version = \"tls13\"\n \
@@ -407,16 +404,13 @@ fn invalid_values_are_reported_with_the_remedy() {
             ),
             "vault.hcl:5: tls_require_and_verify_client_cert needs",
         ),
-        (
-            with_listener(" tls_disable = 1\n tls_cipher_suites = \"TLS_RSA_WITH_RC4_128_SHA\""),
-            "is not supported",
-        ),
+        (with_listener(" tls_cipher_suites = \"TLS_RSA_WITH_RC4_128_SHA\""), "is not supported"),
         (
             with_listener(" tls_disable = 1\n x_forwarded_for_authorized_addrs = \"10.0.0.0/40\""),
             "not an IP address or range",
         ),
         (with_listener(" tls_disable = 1\n client_authorized_addrs = \"0.0.0.0/0\""), "leave the list empty"),
-        (with_listener(" tls_disable = 1\n max_request_size = -1"), "whole number"),
+        (with_listener(" tls_disable = 1\n max_request_size = \"1MB\""), "whole number"),
         (with_listener(" tls_disable = 1\n custom_response_headers { \"20\" = {} }"), "a status such as"),
         ("storage \"inmem\" {}\nlistener \"tpc\" {}".to_owned(), "did you mean \"tcp\"?"),
         ("storage \"raft\" {}\n".to_owned(), "vault.hcl:1: storage \"raft\" needs \"path\""),
@@ -433,6 +427,97 @@ fn invalid_values_are_reported_with_the_remedy() {
         assert!(message.contains(phrase), "{message:?} lacks {phrase:?}");
         assert!(!message.contains("hunter2"), "{message}");
     }
+}
+
+#[test]
+fn settings_that_are_safe_to_change_are_warnings() {
+    let with_tls =
+        |line: &str| with_listener(&format!("tls_cert_file = \"c\"\ntls_key_file = \"k\"\n{line}"));
+    let suites = with_tls("tls_cipher_suites = \"TLS_RSA_WITH_AES_128_CBC_SHA,TLS_AES_128_GCM_SHA256\"");
+    let large = with_raft("max_entry_size = 8388608");
+    for (text, key) in [
+        (large.clone(), "max_entry_size"),
+        (with_raft("performance_multiplier = 20"), "performance_multiplier"),
+        (
+            with_raft("retry_join_as_non_voter = true\nretry_join { auto_join = \"provider=k8s\" }"),
+            "auto_join",
+        ),
+        (with_top("service_registration \"consul\" { address = \"a:8500\" }"), "service_registration"),
+        (with_top("telemetry { statsd_address = \"localhost\" }"), "statsd_address"),
+        (with_top("log_rotate_max_files = -1"), "log_rotate_max_files"),
+        (with_top("cluster_addr = \"https://node1\""), "cluster_addr"),
+        (with_tls("max_request_size = -1"), "max_request_size"),
+        (with_tls("tls_min_version = \"tls10\""), "tls_min_version"),
+        (suites.clone(), "tls_cipher_suites"),
+    ] {
+        let keys: Vec<_> = config(&text).warnings.into_iter().map(|warning| warning.key).collect();
+        assert_eq!(keys, [key]);
+    }
+    assert_eq!(raft(&config(&large)).max_entry_size_bytes, Some(2 << 20));
+    assert_eq!(tcp(&config(&suites)).tls.as_ref().expect("TLS").cipher_suites, ["TLS_AES_128_GCM_SHA256"]);
+}
+
+#[test]
+fn restrictions_that_are_not_enforced_are_errors() {
+    let tcp = |line: &str| with_listener(&format!("tls_disable = 1\n{line}"));
+    let unix = |line: &str| with_top(&format!("listener \"unix\" {{\naddress = \"/s\"\n{line}\n}}"));
+    for (text, key) in [
+        (tcp("chroot_namespace = \"team\""), "chroot_namespace"),
+        (tcp("redact_addresses = true"), "redact_addresses"),
+        (tcp("tls_require_and_verify_client_cert = true"), "tls_require_and_verify_client_cert"),
+        (unix("require_request_header = true"), "require_request_header"),
+        (unix("telemetry { metrics_only = true }"), "metrics_only"),
+        (with_top("audit \"file\" \"main\" {}"), "audit"),
+    ] {
+        assert!(error(&text).contains(key), "{text}");
+    }
+    assert_eq!(config(&tcp("chroot_namespace = \"\"\nredact_version = false")).warnings, []);
+}
+
+#[test]
+fn templates_work_in_all_addresses() {
+    let host = r#"{{ GetAllInterfaces | include \"network\" \"127.0.0.1/32\" | attr \"address\" }}"#;
+    let text = r#"
+        storage "raft" {
+          path = "data"
+          retry_join { leader_api_addr = "https://HOST:5" }
+        }
+        listener "tcp" {
+          address = "HOST:1"
+          cluster_address = "HOST:2"
+          tls_disable = true
+        }
+        api_addr = "https://HOST:3"
+        cluster_addr = "https://HOST:4"
+    "#;
+    let config = config(&text.replace("HOST", host));
+    assert_eq!(tcp(&config).address.to_string(), "127.0.0.1:1");
+    assert_eq!(tcp(&config).cluster_address.to_string(), "127.0.0.1:2");
+    assert_eq!(config.api_addr.as_deref(), Some("https://127.0.0.1:3"));
+    assert_eq!(config.cluster_addr.as_deref(), Some("https://127.0.0.1:4"));
+    assert_eq!(raft(&config).retry_join[0].leader_api_addr, "https://127.0.0.1:5");
+}
+
+#[test]
+fn cluster_port_is_that_of_the_advertised_listener() {
+    let bound = |second: &str, host: &str| {
+        let text = format!(
+            "{}listener \"tcp\" {{\ntls_disable = 1\n{second}\n}}\ncluster_addr = \"https://{host}:8201\"",
+            with_raft("")
+        );
+        config(&text).cluster_listener().expect("a listener").cluster_address.to_string()
+    };
+    let outside = "address = \"10.0.0.7:8200\"";
+    assert_eq!(bound(outside, "10.0.0.7"), "10.0.0.7:8201");
+    assert_eq!(bound(outside, "node1.example"), "10.0.0.7:8201");
+    assert_eq!(bound(outside, "127.0.0.1"), "127.0.0.1:8201");
+    assert_eq!(bound(&format!("{outside}\ncluster_address = \"0.0.0.0:8201\""), "10.0.0.7"), "0.0.0.0:8201");
+}
+
+#[test]
+fn empty_directory_beside_a_file_is_accepted() {
+    let (empty, files) = (directory(&[]), directory(&[("a.hcl", &with_top(""))]));
+    load(&[empty.path().to_owned(), files.path().to_owned()]).expect("loads");
 }
 
 #[test]

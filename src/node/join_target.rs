@@ -225,7 +225,11 @@ impl VaultNode {
         let is_closed =
             |(_, why): &(&str, Obstacle)| matches!(why, Obstacle::Closed(_) | Obstacle::Refused(_));
         if obstacles.iter().all(|(_, why)| why.means_no_cluster()) {
-            return None;
+            return self.settings.auto_join.then(|| {
+                format!(
+                    "This node is empty and {REACHES_NO_MEMBER}: auto_join is not supported. Set leader_api_addr in retry_join, or run `operator raft join`. Do not run `operator init` if a vault exists."
+                )
+            });
         }
         if obstacles.iter().any(is_closed) {
             obstacles.retain(is_closed);

@@ -108,6 +108,8 @@ pub struct NodeSettings {
     pub cluster_name: Option<String>,
     /// The nodes through which this node joins a cluster.
     pub retry_join: Vec<Arc<JoinTarget>>,
+    /// Whether a `retry_join` block has only `auto_join`, with which this node cannot find others.
+    pub auto_join: bool,
     /// Whether to join as a non-voter.
     pub non_voter: bool,
     /// Directory in which scheduled snapshots may be stored.

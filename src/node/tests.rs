@@ -84,6 +84,7 @@ async fn start(dir: &Path) -> Running {
         cluster_listener,
         cluster_name: None,
         retry_join: Vec::new(),
+        auto_join: false,
         non_voter: false,
         snapshot_directory: Some(dir.join("scheduled")),
         preferred_leader: false,

@@ -52,10 +52,12 @@ fn listen_address(args: &ServerArgs) -> Result<ListenAddress, CommandError> {
 pub async fn single(args: &ServerArgs) -> Result<(), CommandError> {
     let data = tempfile::Builder::new().prefix("keystead-dev-").tempdir()?;
     let mut listener = TcpListenerConfig::new(listen_address(args)?);
+    // A single server has no other nodes, so only its API is open to other machines.
+    listener.cluster_address = listener.cluster_address.local();
     let tls = args.dev_tls.then(|| dev_tls(&listener.address, data.path())).transpose()?;
     listener.tls = tls.as_ref().map(|tls| tls.listener.clone());
     let scheme = if tls.is_some() { "https" } else { "http" };
-    let mut exports = format!("    export VAULT_ADDR='{scheme}://{}'\n", listener.address);
+    let mut exports = format!("    export VAULT_ADDR='{scheme}://{}'\n", listener.address.local());
     if let Some(tls) = &tls {
         exports += &format!("    export VAULT_CACERT='{}'\n", tls.ca_file.display());
     }
@@ -181,10 +183,10 @@ struct ClusterKeys {
 
 fn spawn(args: &ServerArgs, dir: &Path) -> Result<Vec<DevNode>, CommandError> {
     let first = listen_address(args)?;
-    let ip: IpAddr = first
-        .host
-        .parse()
-        .map_err(|_| CommandError("-dev-listen-address: the nodes of a cluster need an IP address".into()))?;
+    let ip: IpAddr =
+        first.local().host.parse().map_err(|_| {
+            CommandError("-dev-listen-address: the nodes of a cluster need an IP address".into())
+        })?;
     let tls = dir.join("tls");
     std::fs::create_dir(&tls)?;
     let (ca, ca_key) = issue::create_ca("Keystead development CA")?;
@@ -215,6 +217,8 @@ fn spawn(args: &ServerArgs, dir: &Path) -> Result<Vec<DevNode>, CommandError> {
             apis.iter().enumerate().filter(|(other, _)| *other != n as usize).map(|(_, api)| api.as_str());
         let mut config =
             node_config(&name, dir, &host, (api, cluster), others, [&ca_file, &cert_file, &key_file]);
+        config["listener"]["tcp"]["address"] =
+            ListenAddress { port: api, ..first.clone() }.to_string().into();
         config["storage"]["raft"]["log_engine"] = args.dev_log_engine.as_str().into();
         let file = dir.join(format!("{name}.json"));
         std::fs::write(&file, config.to_string())?;

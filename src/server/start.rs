@@ -27,8 +27,8 @@ use crate::{
     api,
     audit::AllowedDevices,
     config::{
-        LinearizableReads, ListenAddress, ListenerConfig, PodConfig, RaftStorageConfig, RetryJoin,
-        SealStanza, SealStanzaKind, ServerConfig, StorageConfig, TcpListenerConfig,
+        LinearizableReads, ListenAddress, PodConfig, RaftStorageConfig, RetryJoin, SealStanza,
+        SealStanzaKind, ServerConfig, StorageConfig, TcpListenerConfig,
     },
     core::{Core, Settings, node::Node as _},
     logical::uuid,
@@ -100,10 +100,7 @@ impl Server {
     /// If a port or the data directory is in use, the data has a newer format or is damaged, or a
     /// certificate cannot be read. The message contains the remedy.
     pub async fn start(config: &ServerConfig, dev: DevSettings) -> Result<Self, CommandError> {
-        let first = config.listeners.iter().find_map(|listener| match listener {
-            ListenerConfig::Tcp(tcp) => Some(&**tcp),
-            ListenerConfig::Unix(_) => None,
-        });
+        let first = config.cluster_listener();
         let first = first.ok_or_else(|| CommandError("a listener \"tcp\" must be configured".into()))?;
         warn_about_file_seals(&config.seals);
         let mut listeners = config
@@ -113,7 +110,7 @@ impl Server {
             .collect::<Result<Vec<_>, _>>()?;
         let api_addr = match &config.api_addr {
             Some(addr) => addr.clone(),
-            None => derived_api_addr(first)?,
+            None => derived_api_addr(config, first)?,
         };
         let (cluster_listener, cluster_addr) = cluster_port(config, first)?;
         let kind = config.storage.kind();
@@ -152,6 +149,7 @@ impl Server {
             cluster_listener,
             cluster_name: config.cluster_name.clone(),
             retry_join,
+            auto_join: raft.auto_join,
             non_voter: raft.retry_join_as_non_voter,
             snapshot_directory: raft.snapshot_directory.clone(),
             preferred_leader: raft.preferred_leader,
@@ -363,12 +361,17 @@ fn cluster_port(
     Ok((listener, address))
 }
 
-fn derived_api_addr(listener: &TcpListenerConfig) -> Result<String, CommandError> {
-    let address = &listener.address;
-    if unspecified(&address.host) {
-        return Err(CommandError(
-            "api_addr must be set: the listener accepts connections on all addresses, and clients and other nodes need one that reaches this node".into(),
-        ));
+/// Returns the URL of the API if `api_addr` is not set.
+/// A listener on all addresses gets the host of `cluster_addr`, or loopback on a single server.
+fn derived_api_addr(config: &ServerConfig, listener: &TcpListenerConfig) -> Result<String, CommandError> {
+    let mut address = listener.address.local();
+    if listener.address.is_wildcard() && matches!(config.storage, StorageConfig::Raft(_)) {
+        let cluster =
+            cluster_addr(config, listener).ok().and_then(|cluster| ListenAddress::parse(&cluster).ok());
+        let cluster = cluster.ok_or_else(|| CommandError(
+            "cluster_addr and api_addr must be set: the listener accepts connections on all addresses, and clients and other nodes need one that reaches this node".into(),
+        ))?;
+        address.host = cluster.host;
     }
     let scheme = if listener.tls.is_some() { "https" } else { "http" };
     Ok(format!("{scheme}://{address}"))
@@ -377,15 +380,11 @@ fn derived_api_addr(listener: &TcpListenerConfig) -> Result<String, CommandError
 fn cluster_addr(config: &ServerConfig, listener: &TcpListenerConfig) -> Result<String, CommandError> {
     match &config.cluster_addr {
         Some(url) => Ok(url.split_once("://").map_or(url.as_str(), |(_, rest)| rest).trim_end_matches('/').to_owned()),
-        None if unspecified(&listener.cluster_address.host) => Err(CommandError(
+        None if listener.cluster_address.is_wildcard() => Err(CommandError(
             "cluster_addr must be set: the cluster port accepts connections on all addresses, and other nodes need one that reaches this node".into(),
         )),
         None => Ok(listener.cluster_address.to_string()),
     }
-}
-
-fn unspecified(host: &str) -> bool {
-    host.is_empty() || host.parse::<std::net::IpAddr>().is_ok_and(|ip| ip.is_unspecified())
 }
 
 /// Returns the raft storage that implements a type of storage.

@@ -161,8 +161,25 @@ async fn server_removes_its_temporary_files() {
 #[tokio::test]
 async fn invalid_entry_size_is_refused_with_its_limits() {
     let place = Place::new();
-    for size in ["1024", "8388608"] {
+    for size in ["0", "1024"] {
         let told = place.refusal(&format!("{STORAGE}\nmax_entry_size = {size}"), PLAIN, "").await;
         assert!(told.contains(size) && told.contains("65536") && told.contains("2097152"), "{told}");
+    }
+}
+
+#[tokio::test]
+async fn listener_on_all_addresses_needs_no_api_addr() {
+    let place = Place::new();
+    for (storage, top, api_addr) in [
+        ("storage \"inmem\" {}", "", "127.0.0.1"),
+        ("storage \"file\" { path = \"$/file\" }", "", "127.0.0.1"),
+        ("storage \"raft\" { path = \"$/raft\" }", "cluster_addr = \"https://n1:8201\"", "n1"),
+    ] {
+        let text =
+            format!("{storage}\nlistener \"tcp\" {{\naddress = \"0.0.0.0:0\"\ntls_disable = true\n}}\n{top}");
+        fs::write(place.path("server.hcl"), text.replace('$', &place.path(""))).unwrap();
+        let config = crate::config::load(&[place.path("server.hcl").into()]).unwrap();
+        let banner = Server::start(&config, DevSettings::default()).await.unwrap().banner(&config);
+        assert!(banner.contains(&format!("Api Address: http://{api_addr}:")), "{banner}");
     }
 }

@@ -138,3 +138,38 @@ fn a_preloaded_clock_does_not_block_the_start() {
     let output = version.output().unwrap();
     assert!(output.status.success(), "{output:?}");
 }
+
+#[tokio::test]
+async fn a_data_directory_of_vault_is_refused_and_unchanged() {
+    let cluster = prepared(|_, _| {}).await;
+    let (node, data) = (cluster.at(0), cluster.at(0).data_dir());
+    let config = format!("-config={}", node.config_file().display());
+    for file in ["vault.db", "raft/raft.db", "core/_keyring"] {
+        let path = data.join(file);
+        std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+        std::fs::write(path, "x").unwrap();
+        assert!(failure(node).await.contains("keystead migrate vault"), "{}", node.log());
+        for command in [
+            "operator raft rebuild -force -yes",
+            "operator raft recover -force -yes",
+            "operator diagnose",
+            "tls csr -new-cluster -format=json",
+        ] {
+            let args: Vec<_> = command.split(' ').chain([config.as_str()]).collect();
+            let output = cluster.cli(0).run(&args).await.unwrap();
+            let said = format!("{}{}", output.stdout, output.stderr);
+            assert!(output.code != 0 && said.contains("OpenBao"), "{command}: {output:?}");
+        }
+        assert_eq!(std::fs::read_dir(&data).unwrap().count(), 1, "{file}");
+        std::fs::remove_dir_all(&data).unwrap();
+    }
+}
+
+#[tokio::test]
+async fn a_node_with_only_auto_join_says_why_it_is_alone() {
+    let block = "retry_join { auto_join = \"provider=k8s\" }";
+    let cluster = prepared(|_, config| config.storage_lines.push(block.into())).await;
+    cluster.at(0).start().await.unwrap();
+    let warnings = cluster.at(0).seal_status().await.unwrap()["warnings"].to_string();
+    assert!(warnings.contains("auto_join") && warnings.contains("Do not run `operator init`"), "{warnings}");
+}

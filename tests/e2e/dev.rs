@@ -280,3 +280,14 @@ async fn vault_kv_works_with_tokens_of_few_uses() {
         vault(&program, &dev, &token, args);
     }
 }
+
+#[tokio::test]
+async fn dev_servers_listen_on_all_addresses() {
+    for nodes in ["-dev-nodes=1", "-dev-nodes=3"] {
+        let port = ports::free_row(3, 2).unwrap().port();
+        let dev = Dev::start(&[nodes, &format!("-dev-listen-address=0.0.0.0:{port}")], "Root Token:").await;
+        let put = dev.cli().run(&["kv", "put", "secret/a", "b=c"]).await.unwrap();
+        assert_eq!(put.code, 0, "{put:?}");
+        std::net::TcpStream::connect(("127.0.0.2", port)).unwrap();
+    }
+}

@@ -12,13 +12,12 @@ use crate::config::{ListenAddress, ListenerConfig, ServerConfig};
 /// `in_use` is true if a server uses the data directory, and probably the ports, too.
 pub(super) fn check(config: &ServerConfig, in_use: bool) -> Check {
     let mut checks = Vec::new();
-    let mut cluster_port = true;
+    let mut cluster_port = config.cluster_listener();
     for listener in &config.listeners {
         match listener {
             ListenerConfig::Tcp(tcp) => {
                 checks.push(port("Check API Port", &tcp.address, in_use));
-                // The first TCP listener defines the cluster port.
-                if std::mem::take(&mut cluster_port) {
+                if let Some(tcp) = cluster_port.take() {
                     checks.push(port("Check Cluster Port", &tcp.cluster_address, in_use));
                 }
             }
