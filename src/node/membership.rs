@@ -45,7 +45,9 @@ impl Membership for VaultNode {
     fn step_down(&self) -> BoxFuture<'_, Result<(), ApiError>> {
         Box::pin(async move {
             let replica = self.member_replica()?;
+            let began = std::time::Instant::now();
             replica.transfers.step_down().await.map_err(step_down_error)?;
+            metrics::histogram!("vault_core_step_down").record(began.elapsed().as_secs_f64() * 1_000.0);
             tracing::info!("this node stepped down");
             Ok(())
         })

@@ -212,6 +212,7 @@ impl VaultNode {
     }
 
     async fn unseal_with(self: Arc<Self>, config: SealConfig, root: RootKey) -> Result<(), ApiError> {
+        let began = Instant::now();
         self.clone().become_member(&config, &root).await?;
         let replica = self.replica().ok_or(ApiError::Sealed)?;
         let (mut sealed, mut keys) = self.load_keys(&replica, config.root_generation, &root).await?;
@@ -219,12 +220,15 @@ impl VaultNode {
         while !self.install_keys(&replica, &keys, sealed.keyring_version)? {
             (sealed, keys) = self.load_keys(&replica, config.root_generation, &root).await?;
         }
+        let has_keys = Instant::now();
         self.publish_keys(&replica, keys.root_generation()).await?;
         if let Some(core) = self.core() {
             core.clear_caches();
         }
         break_glass::update_metric(&sealed.config);
         metrics::gauge!("vault_core_unsealed").set(1.0);
+        metrics::histogram!("vault_core_unseal").record(began.elapsed().as_secs_f64() * 1_000.0);
+        metrics::histogram!("vault_core_post_unseal").record(has_keys.elapsed().as_secs_f64() * 1_000.0);
         tracing::info!("vault is unsealed");
         Ok(())
     }
@@ -391,6 +395,7 @@ impl VaultNode {
             self.cluster_unseal.lock().take();
             return Ok(());
         }
+        let began = Instant::now();
         // Without a quorum the rekey cannot be ended in the log. The next leader does not show it
         // either.
         if tokio::time::timeout(HAND_OVER, self.cancel_rekey()).await.is_err() {
@@ -408,6 +413,7 @@ impl VaultNode {
         if let Some(replica) = &replica {
             replica.close_root_key_channels();
         }
+        metrics::histogram!("vault_core_pre_seal").record(began.elapsed().as_secs_f64() * 1_000.0);
         metrics::gauge!("vault_core_unsealed").set(0.0);
         tracing::info!("vault is sealed");
         Ok(())

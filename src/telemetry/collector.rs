@@ -75,6 +75,16 @@ impl Collector {
         {
             metrics::gauge!(name).set(0.0);
         }
+        for name in
+            ["leadership_lost", "leadership_setup_failed", "post_unseal", "pre_seal", "step_down", "unseal"]
+        {
+            drop(metrics::histogram!(format!("vault_core_{name}")));
+        }
+        // These are roles of Vault Enterprise. Dashboards select nodes by them.
+        for role in ["dr_primary", "dr_secondary", "performance_primary", "performance_secondary"] {
+            metrics::gauge!(format!("vault_core_replication_{role}")).set(0.0);
+        }
+        metrics::gauge!("vault_core_performance_standby").set(0.0);
         metrics::counter!("vault_audit_log_request_failure").absolute(0);
         let failed = |error: io::Error| format!("a thread for metrics does not start: {error}");
         start_upkeep(Arc::clone(&collector)).map_err(failed)?;

@@ -55,6 +55,7 @@ async fn metrics_have_the_names_of_vault() {
         "vault_core_handle_login_request_count",
         "vault_core_handle_request_count",
         "vault_core_mount_table_num_entries",
+        "vault_core_post_unseal_count",
         "vault_core_response_status_code",
         "vault_core_unsealed",
         "vault_expire_num_leases",
@@ -76,6 +77,10 @@ async fn metrics_have_the_names_of_vault() {
         "vault_audit_log_request_failure",
         "vault_autopilot_failure_tolerance",
         "vault_core_in_flight_requests",
+        "vault_core_leadership_lost_count",
+        "vault_core_leadership_setup_failed_count",
+        "vault_core_performance_standby",
+        "vault_core_step_down_count",
         "vault_expire_num_irrevocable_leases",
     ];
     wait::until("all metrics", time_limit(TIMEOUT), || async {
