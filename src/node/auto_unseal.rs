@@ -1,7 +1,7 @@
 //! Auto-unseal: the node requests the root key from its seals until one of them returns it.
 
 use std::{
-    collections::{HashMap, HashSet},
+    collections::{BTreeSet, HashMap, HashSet},
     sync::Arc,
     time::Duration,
 };
@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 
 use super::VaultNode;
 use crate::{
+    config::DISABLED_SUFFIX,
     core::node::{SealBackend, Warning},
     seal::{AutoSeal, AutoUnsealError, SealConfig, SealError, SealKind},
     secret::{RootKey, random_array},
@@ -28,13 +29,15 @@ pub struct Seals {
     disabled: HashSet<String>,
     /// Latest error of each failed seal, and when it failed first, in milliseconds since the epoch.
     faults: Mutex<HashMap<String, (SealError, u64)>>,
+    /// Names of the seals whose copy of the root key only their [predecessor](Self::predecessor) opens.
+    migrating: Mutex<BTreeSet<String>>,
 }
 
 impl Seals {
     /// Creates the list of seals. `all` is in the order in which the seals are tried.
     /// `disabled` contains the names of the seals that the vault is being migrated away from.
     pub fn new(all: Vec<Arc<dyn AutoSeal>>, disabled: HashSet<String>) -> Self {
-        Self { all, disabled, faults: Mutex::default() }
+        Self { all, disabled, faults: Mutex::default(), migrating: Mutex::default() }
     }
 
     /// Returns the seals that are not disabled.
@@ -45,6 +48,17 @@ impl Seals {
     /// Whether the seal `name` is disabled, because the vault is being migrated away from it.
     pub fn is_disabled(&self, name: &str) -> bool {
         self.disabled.contains(name)
+    }
+
+    /// Returns the disabled seal that the seal `name` replaces under the same name, if there is one.
+    pub fn predecessor(&self, name: &str) -> Option<&Arc<dyn AutoSeal>> {
+        let former = format!("{name}{DISABLED_SUFFIX}");
+        self.all.iter().find(|seal| seal.name() == former && self.is_disabled(&former))
+    }
+
+    /// Records that the seal `name` has encrypted the root key, so that it needs no predecessor.
+    pub fn record_migrated(&self, name: &str) {
+        self.migrating.lock().remove(name);
     }
 
     /// Returns all seals, including disabled ones.
@@ -90,6 +104,11 @@ impl Seals {
     /// Returns warnings for the operator: about failed seals, and about a vault with a single seal.
     pub fn warnings(&self, config: Option<&SealConfig>) -> Vec<Warning> {
         let mut warnings = self.fault_warnings();
+        warnings.extend(self.migrating.lock().iter().map(|name| {
+            Warning::public(format!(
+                "the migration to the new seal \"{name}\" is not complete: keep the disabled seal block until a leader with both blocks has completed it"
+            ))
+        }));
         let Some(config) = config else { return warnings };
         warnings.extend(Self::single_seal_warning(config).map(Warning::public));
         let entries: Vec<_> = config.auto_seals().map(|(entry, _)| entry).collect();
@@ -232,6 +251,9 @@ impl VaultNode {
                 Ok(root)
             }
             Err(error) => {
+                if let Some(root) = self.ask_predecessor(seal.name(), config).await {
+                    return Some(Ok(root));
+                }
                 let fault = match error {
                     AutoUnsealError::Seal(fault) => fault,
                     AutoUnsealError::Wrap(_) | AutoUnsealError::Config(_) => SealError::WrongKey(format!(
@@ -242,6 +264,24 @@ impl VaultNode {
                 Err(())
             }
         })
+    }
+
+    /// Decrypts the root key with the disabled seal that the seal `name` replaces.
+    /// `None` if there is none, if it fails, or if the new seal has encrypted the root key already.
+    pub(super) async fn ask_predecessor(&self, name: &str, config: &SealConfig) -> Option<RootKey> {
+        let former = self.settings.seals.predecessor(name)?;
+        let entry =
+            config.auto_seals().find(|(entry, _)| entry.name == name && entry.kind() == former.kind())?;
+        match config.unwrap_root_with_seal(&**former, entry).await {
+            Ok(root) => {
+                self.settings.seals.migrating.lock().insert(name.to_owned());
+                Some(root)
+            }
+            Err(error) => {
+                tracing::warn!(seal = former.name(), %error, "a disabled seal does not work");
+                None
+            }
+        }
     }
 
     async fn unseal_with_root_key(&self, config: SealConfig, root: RootKey, seal: &str) -> Tried {

@@ -97,19 +97,34 @@ impl VaultNode {
     /// Returns false until it is done.
     async fn check_root_key_copy(&self, seal: &Arc<dyn AutoSeal>, key_id: &str) -> Result<bool, SealError> {
         let Some(config) = self.seal_configs().unwrap_or_default().pop() else { return Ok(true) };
-        if needs_rewrap(&config, &**seal, key_id) {
-            return Ok(self.wrap_by(seal).await.unwrap_or_else(|why| {
+        let rewrap = || async {
+            let done = self.wrap_by(seal).await.unwrap_or_else(|why| {
                 tracing::warn!(seal = seal.name(), why, "this seal could not encrypt the root key");
                 false
-            }));
+            });
+            if done {
+                self.settings.seals.record_migrated(seal.name());
+            }
+            done
+        };
+        if needs_rewrap(&config, &**seal, key_id) {
+            return Ok(rewrap().await);
         }
         let mut entries = config.auto_seals();
         let Some(entry) = entries.find(|(entry, _)| entry.name == seal.name() && entry.kind() == seal.kind())
         else {
             return Ok(true);
         };
-        match config.unwrap_root_with_seal(&**seal, entry).await {
-            Ok(_) => Ok(true),
+        let opened = config.unwrap_root_with_seal(&**seal, entry).await;
+        // The keys of the old and the new seal can have the same id, such as on two transit servers.
+        if opened.is_err() && self.ask_predecessor(seal.name(), &config).await.is_some() {
+            return Ok(rewrap().await);
+        }
+        match opened {
+            Ok(_) => {
+                self.settings.seals.record_migrated(seal.name());
+                Ok(true)
+            }
             Err(AutoUnsealError::Seal(fault @ (SealError::Unavailable(_) | SealError::NeedsOperator(_)))) => {
                 Err(fault)
             }

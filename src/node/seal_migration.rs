@@ -21,6 +21,8 @@ use crate::{
 /// Time until the next attempt after the first failure. It doubles up to [`LONGEST_PAUSE`].
 const FIRST_PAUSE: Duration = Duration::from_millis(100);
 const LONGEST_PAUSE: Duration = Duration::from_secs(2);
+/// Maximum time that a recovery key with `migrate` waits for the auto-unseal and for a leader.
+const CONFIRM_WAIT: Duration = Duration::from_secs(10);
 
 /// Direction of a seal migration: from unseal keys to auto seals, or back.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -67,6 +69,34 @@ impl VaultNode {
         }
         let left = auto_unseal && config.auto_seals().any(|(entry, _)| seals.is_disabled(&entry.name));
         (left && config.recovery.is_some() && seals.enabled().is_empty()).then_some(Migration::ToShares)
+    }
+
+    /// Handles a recovery key with `migrate` for a migration that needs no key holders.
+    /// The leader replaces one auto seal by another by itself, and one node migrates the whole
+    /// cluster, but Vault's procedures enter the keys on each node. On a standby, the seal status
+    /// has a warning until the leader is done.
+    ///
+    /// # Errors
+    /// If this node stays sealed, or if no enabled seal can unseal the vault on the leader.
+    pub(super) async fn confirm_migration(&self) -> Result<(), ApiError> {
+        let seals = &self.settings.seals;
+        let deadline = tokio::time::Instant::now() + CONFIRM_WAIT;
+        let has_leader =
+            || self.replica().is_some_and(|replica| replica.leadership().borrow().leader.is_some());
+        while (self.keys.read().is_none() || !has_leader()) && tokio::time::Instant::now() < deadline {
+            tokio::time::sleep(FIRST_PAUSE).await;
+        }
+        if self.keys.read().is_some() {
+            // The regular check may change the seal configuration at the same time.
+            let done = self.check_seals().await || self.check_seals().await;
+            let leads = self.replica().is_some_and(|replica| replica.leadership().borrow().is_self);
+            let can_open = self.seal_configs()?.iter().any(|config| seals.can_open(config));
+            if !leads || (done && can_open) {
+                return Ok(());
+            }
+        }
+        let text = "the seal migration is not complete: keep the old seal block, and see `keystead status` and the log";
+        Err(ApiError::Internal(text.to_owned()))
     }
 
     /// Recovers the root key from enough shares, and returns it with the approved migration.

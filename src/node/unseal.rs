@@ -69,7 +69,16 @@ impl VaultNode {
         let share = Share::parse(key.expose())
             .map_err(|e| ApiError::invalid(unseal_progress::share_error_text(&e)))?;
         let migration = configs.iter().find_map(|config| self.migration(config));
-        match (migration, request.migrate) {
+        let seals = &self.settings.seals;
+        // Another node may have completed the migration to unseal keys.
+        let migrated = migration.is_none() && !seals.all().is_empty() && seals.enabled().is_empty();
+        match (migration, request.migrate && !migrated) {
+            (None, true) if configs.iter().any(|config| config.check_recovery_share(&share).is_ok()) => {
+                // The auto-unseal needs the lock.
+                drop(one);
+                self.confirm_migration().await?;
+                return Ok(self.seal_status());
+            }
             (None, true) => {
                 let text = "can't perform a seal migration, no migration seal found";
                 return Err(ApiError::Internal(text.into()));

@@ -507,3 +507,25 @@ fn walk(directory: &Path, each: &mut impl FnMut(&Path)) {
         if path.is_dir() { walk(&path, each) } else { each(&path) }
     }
 }
+
+#[tokio::test]
+async fn a_seal_is_replaced_without_names_as_in_vault() {
+    let keys = SealKeyFiles::new();
+    let stanza =
+        |name: &str, more: &str| format!("seal \"file\" {{\npath = {:?}\n{more}\n}}", keys.path(name));
+    let cluster = Box::pin(with_seals(one_node(), vec![stanza("old", "")]).start()).await.unwrap();
+    let shares = init(&cluster).await;
+    wait_until_unsealed(cluster.at(0)).await;
+    // The directory of the new key is missing, so the new seal does not work at first.
+    restart_with_seals(&cluster, &[stanza("old", "disabled = \"true\""), stanza("there.new", "")]).await;
+    assert_eq!(enter_shares(cluster.at(0), &shares[..1], true).await.status, 500);
+    assert!(has_warning(&wait_until_unsealed(cluster.at(0)).await, "keep the disabled seal"));
+    fs::create_dir(keys.path("there")).unwrap();
+    let answer = enter_shares(cluster.at(0), &shares[..3], true).await;
+    assert_eq!((answer.status, &answer.json()["sealed"]), (200, &json!(false)), "{}", answer.text());
+    assert!(!has_warning(&answer.json(), "keep the disabled seal"), "{}", answer.text());
+    cluster.at(0).stop().await.unwrap();
+    fs::remove_file(keys.path("old")).unwrap();
+    restart_with_seals(&cluster, &[stanza("there.new", "")]).await;
+    wait_until_unsealed(cluster.at(0)).await;
+}
