@@ -201,7 +201,7 @@ impl VaultNode {
 
     /// Returns the number of bytes that a snapshot may use in a directory.
     /// On the disk of the data directory, some space stays reserved.
-    fn free_space_in(&self, dir: &Path) -> Result<u64, String> {
+    pub(super) fn free_space_in(&self, dir: &Path) -> Result<u64, String> {
         let disk = |dir: &Path| std::fs::metadata(dir).map(|found| found.dev()).map_err(|e| e.to_string());
         if disk(dir)? != disk(self.settings.dir.path())? {
             return Ok(u64::MAX);

@@ -13,7 +13,6 @@ use zeroize::Zeroizing;
 
 use super::{
     ClusterName, StartError, VaultKeys, VaultNode, external_ca::ExternalCertificate, forget_enrolment,
-    restore_new_node::STORED_SNAPSHOT,
 };
 use crate::{
     barrier::Keyring,
@@ -39,12 +38,16 @@ const FIRST_ENTRY: Duration = Duration::from_secs(10);
 
 /// Removes the data of an initialization that was interrupted, if there was one.
 pub fn undo_interrupted(dir: &DataDir) -> Result<(), StartError> {
-    let data_dir = dir.path();
-    let marker = data_dir.join(MARKER);
-    if !marker.exists() {
+    if !dir.path().join(MARKER).exists() {
         return Ok(());
     }
     tracing::warn!("an initialization was interrupted before it returned key shares; its data are removed");
+    remove_marked_data(dir)
+}
+
+/// Removes log, state and identity from a data directory that has the [`MARKER`], and then the marker.
+pub(super) fn remove_marked_data(dir: &DataDir) -> Result<(), StartError> {
+    let data_dir = dir.path();
     let io = |context: &str| {
         let context = format!("{context} in {}", data_dir.display());
         move |source| StartError::Io { context, source }
@@ -56,19 +59,14 @@ pub fn undo_interrupted(dir: &DataDir) -> Result<(), StartError> {
             std::fs::create_dir(&path).map_err(io("undoing an interrupted initialization"))?;
         }
     }
-    // Keep a snapshot that was to be restored. It waits for its key shares again, and there may be
-    // no other copy of it.
-    for entry in std::fs::read_dir(dir.snapshots_dir()).into_iter().flatten().flatten() {
-        if entry.file_name() != STORED_SNAPSHOT {
-            std::fs::remove_file(entry.path()).map_err(io("undoing an interrupted initialization"))?;
-        }
-    }
+    // `snapshots` stays, because there may be no other copy of a snapshot in it. Replication removes
+    // its own temporary files when it starts.
     let identity = data_dir.join("identity");
     if identity.exists() {
         std::fs::remove_file(identity).map_err(io("undoing an interrupted initialization"))?;
     }
     reset_durable_tail(dir)?;
-    std::fs::remove_file(marker).map_err(io("undoing an interrupted initialization"))
+    remove_marker(data_dir).map_err(io("undoing an interrupted initialization"))
 }
 
 /// Removes the file that marks an initialization in progress, and syncs its directory.

@@ -228,6 +228,9 @@ impl VaultNode {
     /// # Errors
     /// If trying again does not help.
     pub(super) async fn try_to_join(&self, config: &SealConfig, keys: &VaultKeys) -> Result<bool, String> {
+        if self.has_replaced_data() {
+            return Err("this node still has the data from before a forced restore; restart it".to_owned());
+        }
         let mut targets = self.targets.read().clone();
         // An address that did not respond last time may take long to time out, so it is the last
         // one.

@@ -2,12 +2,16 @@
 
 use std::sync::Arc;
 
+use keystead_storage::EncryptedState;
+
+use super::token_key::RestoredTokenKey;
 use crate::{
     backup::SealedSums,
     barrier::{
         Barrier, DirectoryMac, JoinMac, Keyring, KeyringError, Mac, PeerMac, SnapshotMac, VaultId, derive,
         derive_persistent,
     },
+    logical::error::ApiError,
     quota::LeaseCounter,
     seal::SealConfig,
     secret::{DerivedKey, RootKey},
@@ -108,6 +112,22 @@ impl VaultKeys {
     pub fn with_root(&self, config: &SealConfig, root: RootKey, sealed: &[u8]) -> Result<Self, KeyringError> {
         let keyring = Keyring::open(sealed, &root, self.vault_id, config.root_generation)?;
         Ok(Self::new(config, root, keyring, &self.cluster()))
+    }
+
+    /// Returns the same keys with the token key of a restored snapshot, if the state has one.
+    ///
+    /// # Errors
+    /// If its record cannot be read.
+    pub fn with_restored_token_key(
+        self: Arc<Self>,
+        state: &dyn EncryptedState,
+    ) -> Result<Arc<Self>, ApiError> {
+        let Some(restored) = RestoredTokenKey::load(state, self.barrier())? else { return Ok(self) };
+        let (root, keyring) = (self.root.duplicate(), self.barrier().keyring().duplicate());
+        let mut keys = Self::of(self.vault_id, self.root_generation, root, keyring, &self.cluster());
+        let unsealed = Arc::get_mut(&mut keys.unsealed).expect("new keys are not shared");
+        unsealed.token_key = TokenKey::restored(&restored.key, restored.since_ms);
+        Ok(Arc::new(keys))
     }
 
     fn cluster(&self) -> ClusterName {

@@ -13,7 +13,7 @@
 //! | unseal | `unseal`, `unseal_progress`, `auto_unseal`, `cluster_unseal`, `seal_health` |
 //! | operations that key holders approve | `share_quorum`, `rekey`, `generate_root`, `break_glass`, `verify_share` |
 //! | replace keys and seals | `root_rotation`, `seal_migration`, `seal_rewrap`, `cluster_tls_keys` |
-//! | snapshots | `snapshot`, `auto_snapshot`, `snapshot_store`, `restore`, `restore_new_node` |
+//! | snapshots | `snapshot`, `auto_snapshot`, `snapshot_store`, `restore`, `restore_new_node`, `restore_other_vault`, `token_key` |
 //! | lost quorum and moved nodes | `post_recovery`, `foreign_cluster`, `address_discovery` |
 //!
 //! `core` uses the node through the traits [`Node`](crate::core::node::Node) and
@@ -47,6 +47,7 @@ mod post_recovery;
 mod rekey;
 mod restore;
 mod restore_new_node;
+mod restore_other_vault;
 mod root_rotation;
 mod seal_health;
 mod seal_migration;
@@ -54,6 +55,7 @@ mod seal_rewrap;
 mod share_quorum;
 mod snapshot;
 mod snapshot_store;
+mod token_key;
 mod unseal;
 mod unseal_progress;
 mod verify_share;
@@ -235,7 +237,8 @@ impl VaultNode {
     pub async fn start(settings: NodeSettings) -> Result<Arc<Self>, StartError> {
         init::undo_interrupted(&settings.dir)?;
         finish_interrupted_recovery(&settings.dir).await?;
-        let identity = Identity::load(settings.dir.path())?;
+        let replacing = restore_other_vault::is_replacement_pending(&settings.dir)?;
+        let identity = Identity::load(settings.dir.path())?.filter(|_| !replacing);
         let enrolment = match &identity {
             None => Enrolment::load_complete(settings.dir.path(), &settings.node_id)?,
             // The identity contains everything from the certificate request. Its Raft id must
@@ -291,7 +294,10 @@ impl VaultNode {
             Some(identity) => node.start_member(identity).await?,
             None => {
                 node.load_stored_snapshot().await;
-                node.clone().spawn_challenge_requests();
+                node.fence_without_replacement();
+                if !replacing {
+                    node.clone().spawn_challenge_requests();
+                }
             }
         }
         node.clone().spawn_address_discovery();

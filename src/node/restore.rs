@@ -4,7 +4,8 @@
 //!
 //! A cluster keeps its identity: seal configuration, keyring, name, directory and CA stay as they
 //! are. A token is valid afterwards only if it was valid before and is in the snapshot. For a node
-//! without a vault see [`restore_new_node`](super::restore_new_node).
+//! without a vault see [`restore_new_node`](super::restore_new_node), and for the snapshot of another
+//! vault [`restore_other_vault`](super::restore_other_vault).
 
 use std::{
     collections::BTreeMap,
@@ -22,13 +23,17 @@ use keystead_storage::{
 };
 use tokio::sync::mpsc;
 
-use super::{VaultKeys, VaultNode, sleep_while_running};
+use super::{
+    VaultKeys, VaultNode, sleep_while_running,
+    token_key::{self, RestoredTokenKey},
+};
 use crate::{
     backup::{self, Backup, BackupError, Inspection, KeyRecords},
     barrier::{Barrier, Keyring, MountId},
     core::{node::RestoreRequest, reencrypt, share_backup},
     lease::{REVOCATIONS_PATH, Revocations},
     logical::{error::ApiError, request::new_request_id},
+    seal::SealConfig,
     secret::random_array,
     state::{
         records,
@@ -59,8 +64,8 @@ pub(super) struct Plan {
     pub intersect: Vec<FolderKey>,
     /// Folders of the snapshot that are not restored.
     pub leave_out: Vec<FolderKey>,
-    /// A record whose value in the snapshot is replaced.
-    pub replace: Option<Write>,
+    /// Records that are written instead of those in the snapshot.
+    pub replace: Vec<Write>,
     /// Conditions that must still hold when the restore is committed.
     pub checks: Vec<Check>,
     /// Keys for re-encryption, if the records need other keys than in the snapshot.
@@ -127,6 +132,7 @@ impl VaultNode {
     }
 
     /// Restores a snapshot into the cluster of this node, which must be the leader.
+    /// A single node may instead seal itself to become the vault of the snapshot.
     ///
     /// # Errors
     /// 400 for an archive that is damaged, forged, or of another vault or root key. 503 if
@@ -146,7 +152,30 @@ impl VaultNode {
         let keys = self.keys.read().clone().ok_or(ApiError::Sealed)?;
         self.check_space_to_restore(archive)?;
         let (backup, found) = inspect(archive, inspection).await?;
-        let plan = plan_in_place(&replica, &keys, &backup, &found, &request)?;
+        let other_vault = backup.seal.vault_id != keys.unsealed().vault_id;
+        if other_vault && !request.force {
+            return Err(ApiError::invalid(OTHER_KEYS));
+        }
+        if request.root.is_none() && (other_vault || backup.seal.root_generation != keys.root_generation()) {
+            let config = seal_config_of(&backup, &found)?;
+            request.root = self.root_key_from_seals(&config).await;
+            if let Some(root) = &request.root {
+                found.open(&backup, root).map_err(bad_archive)?;
+            }
+            // An older snapshot of this vault that a seal opens needs no other keys afterwards.
+            let wanted = request.force && !request.revoke_tokens && (other_vault || request.root.is_none());
+            if wanted && self.can_become(&replica, &config, request.root.is_some()) {
+                self.save_state_before_restore().await?;
+                return self.become_other_vault(archive, config).await;
+            }
+        }
+        let from = open_snapshot(&keys, &backup, &found, &request)?;
+        let other_key = other_token_key(&replica, &keys, &backup, &from, &request).await?;
+        let takes_over = other_key.is_some();
+        let plan = plan_in_place(&replica, &keys, &backup, from, other_key, &request)?;
+        if takes_over {
+            self.save_state_before_restore().await?;
+        }
         if let Some(shortage) = replica.disk_shortage() {
             return Err(ApiError::DiskFull(format!("nothing was restored: {shortage}")));
         }
@@ -156,6 +185,7 @@ impl VaultNode {
         tracing::info!(
             records,
             of_index,
+            other_vault,
             generation = version.generation,
             seconds = began.elapsed().as_secs_f64(),
             "a snapshot was restored"
@@ -206,8 +236,8 @@ pub(super) async fn collect_garbage(
 
 /// Verifies the snapshot's MAC, and decrypts its keyring.
 ///
-/// The root key is either the current one, or the one of the snapshot, which the operator has
-/// entered.
+/// The root key is either the current one, or the one of the snapshot, which a seal has decrypted
+/// or the operator has entered.
 fn open_snapshot(
     keys: &VaultKeys,
     backup: &Backup,
@@ -215,22 +245,56 @@ fn open_snapshot(
     request: &RestoreRequest,
 ) -> Result<Barrier, ApiError> {
     let seal = &backup.seal;
-    let present = keys.unsealed().vault_id;
-    if seal.vault_id != present && !request.force {
-        return Err(ApiError::invalid(OTHER_KEYS));
-    }
+    let is_own = seal.vault_id == keys.unsealed().vault_id;
+    let (then, now) = (seal.root_generation, keys.root_generation());
     match &request.root {
         Some(root) => found.open(backup, root).map_err(bad_archive),
-        None if seal.vault_id != present => Err(ApiError::invalid(
-            "the snapshot is of another vault and needs its unseal keys: enter them with `operator raft snapshot restore -force -shares`, or restore it on a node that is not initialized",
+        None if is_own && then == now => found.open(backup, keys.root()).map_err(bad_archive),
+        None if seal_config_of(backup, found)?.shamir().is_none() => Err(ApiError::invalid(
+            "nothing was restored: only a seal can open the snapshot, and no seal of this node does. Add the seal block of the cluster that saved it to the configuration; the log of this node shows why its seals failed",
         )),
-        None if seal.root_generation != keys.root_generation() => {
-            let (then, now) = (seal.root_generation, keys.root_generation());
-            Err(ApiError::invalid(format!(
-                "the snapshot was made with root key generation {then}, and the present one is {now}: enter the unseal keys of that time with `operator raft snapshot restore -shares`, or restore it on a node that is not initialized"
-            )))
-        }
-        None => found.open(backup, keys.root()).map_err(bad_archive),
+        None if is_own => Err(ApiError::invalid(format!(
+            "the snapshot was made with root key generation {then}, and the present one is {now}: enter the unseal keys of that time with `keystead operator raft snapshot restore -shares`, or restore it on a node that is not initialized"
+        ))),
+        None => Err(ApiError::invalid(
+            "the snapshot is of another vault, and this cluster needs its unseal keys in advance: enter them with `keystead operator raft snapshot restore -force -shares`, or restore it on a single node with the same type of seal, and let the other nodes join",
+        )),
+    }
+}
+
+/// Returns the seal configuration of a snapshot, which must be of the vault that signed it.
+pub(super) fn seal_config_of(backup: &Backup, found: &KeyRecords) -> Result<SealConfig, ApiError> {
+    let config = found.seal_config().map_err(bad_archive)?;
+    if (config.vault_id, config.root_generation) != (backup.seal.vault_id, backup.seal.root_generation) {
+        return Err(ApiError::invalid("the snapshot contains the seal configuration of another vault"));
+    }
+    Ok(config)
+}
+
+/// Returns the token key of a snapshot whose tokens are unrelated to the present ones.
+/// That is a snapshot of another vault, or one from before this cluster restored such a snapshot.
+///
+/// # Errors
+/// 400 if such a restore is not forced.
+async fn other_token_key(
+    replica: &Replica,
+    keys: &VaultKeys,
+    backup: &Backup,
+    from: &Barrier,
+    request: &RestoreRequest,
+) -> Result<Option<RestoredTokenKey>, ApiError> {
+    let present = RestoredTokenKey::load(&*replica.state(), keys.barrier())?;
+    if present.is_none() && !request.force {
+        return Ok(None);
+    }
+    let (own_id, their_id) = (keys.unsealed().vault_id, backup.seal.vault_id);
+    let present = token_key::key_in_use(present, keys.barrier(), own_id);
+    let key =
+        token_key::key_in_use(token_key::find_in_snapshot(&request.archive, from).await?, from, their_id);
+    match (own_id == their_id && key.ct_eq(&present), request.force) {
+        (true, _) => Ok(None),
+        (false, true) => Ok(Some(RestoredTokenKey { key, since_ms: replica.cluster_time_ms() })),
+        (false, false) => Err(ApiError::invalid(OTHER_KEYS)),
     }
 }
 
@@ -244,15 +308,15 @@ fn has_all_keys(present: &Keyring, snapshot: &Keyring) -> bool {
             .all(|term| terms.get(&term.term).is_some_and(|present| present.ct_eq(&term.key)))
 }
 
-/// Verifies the snapshot, and decides which records are restored.
+/// Decides which records are restored. With `other_key`, the snapshot's tokens replace all others.
 fn plan_in_place(
     replica: &Replica,
     keys: &Arc<VaultKeys>,
     backup: &Backup,
-    found: &KeyRecords,
+    from: Barrier,
+    other_key: Option<RestoredTokenKey>,
     request: &RestoreRequest,
 ) -> Result<Plan, ApiError> {
-    let from = open_snapshot(keys, backup, found, request)?;
     let same_keys = backup.seal.vault_id == keys.unsealed().vault_id
         && has_all_keys(keys.barrier().keyring(), from.keyring());
     let folder = |path: &[&str]| {
@@ -260,27 +324,36 @@ fn plan_in_place(
         let sealed = sealed.map_err(|e| ApiError::internal("path of the tokens", &e))?;
         FolderKey::parse(sealed).map_err(|e| ApiError::internal("path of the tokens", &e))
     };
-    let tokens = folder(&["token"])?;
     let state = replica.state();
     let check = |key: RecordKey| -> Result<Check, ApiError> {
         let record = state.get(&key).map_err(|e| ApiError::internal("reading the state", &e))?;
         Ok(Check::Record { key, version: record.map(|record| record.version) })
     };
     let checks = vec![check(records::seal_config_key())?, check(records::keyring_key())?];
-    // Batch tokens are in neither state. Only the record of revocations ends them, so it is kept,
-    // or all tokens are revoked.
-    let (mut keep, mut replace) = (cluster_records(keys)?, None);
+    let (mut keep, mut replace, mut intersect) = (cluster_records(keys)?, Vec::new(), Vec::new());
     for path in share_backup::paths() {
         keep.push(record_key(keys.barrier(), MountId::VAULT, &path)?);
     }
-    match request.revoke_tokens {
-        true => {
-            let all = Revocations::all_tokens(replica.cluster_time_ms()).encode()?;
-            let all =
-                seal_record(keys.barrier(), MountId::VAULT, &REVOCATIONS_PATH, kind::REVOCATIONS, &all)?;
-            replace = Some(all);
+    match &other_key {
+        Some(key) => replace.push(key.seal(keys.barrier())?),
+        None => {
+            keep.push(RestoredTokenKey::record_key(keys.barrier())?);
+            intersect.push(folder(&["token"])?);
         }
-        false => keep.push(record_key(keys.barrier(), MountId::VAULT, &REVOCATIONS_PATH)?),
+    }
+    // Batch tokens are in neither state. Only the record of revocations ends them, so it is kept,
+    // or all tokens are revoked. Another token key ends them, too.
+    if request.revoke_tokens {
+        let all = Revocations::all_tokens(replica.cluster_time_ms()).encode()?;
+        replace.push(seal_record(
+            keys.barrier(),
+            MountId::VAULT,
+            &REVOCATIONS_PATH,
+            kind::REVOCATIONS,
+            &all,
+        )?);
+    } else if other_key.is_none() {
+        keep.push(record_key(keys.barrier(), MountId::VAULT, &REVOCATIONS_PATH)?);
     }
     let mut leave_out = Vec::new();
     if request.revoke_tokens {
@@ -298,7 +371,7 @@ fn plan_in_place(
         keep,
         replace,
         leave_out,
-        intersect: vec![tokens],
+        intersect,
         checks,
         reencrypt: (!same_keys).then(|| ReencryptionKeys { from, to: Arc::clone(keys) }),
     })
@@ -385,6 +458,13 @@ fn send_chunks(
     let send = |chunk: Write| {
         ready.blocking_send(chunk).map_err(|_| BackupError::Refused("the restore was abandoned".to_owned()))
     };
+    let mut replaced = Vec::new();
+    for write in &plan.replace {
+        if let Write::Put { key, value } = write {
+            chunks.add(key, value.clone());
+            replaced.push(key);
+        }
+    }
     backup::read_verified(File::open(archive)?, |item| {
         // Unencrypted records belong to the cluster, or to a restore that was in progress.
         let SnapshotItem::Record { key, record } = item else { return Ok(()) };
@@ -396,14 +476,11 @@ fn send_chunks(
             None => (key, record.value),
         };
         if plan.keep.contains(&key)
+            || replaced.contains(&&key)
             || plan.leave_out.iter().any(|folder| key.as_bytes().starts_with(folder.as_bytes()))
         {
             return Ok(());
         }
-        let value = match &plan.replace {
-            Some(Write::Put { key: of, value }) if *of == key => value.clone(),
-            _ => value,
-        };
         chunks.add(&key, value);
         while let Some(chunk) = chunks.next_chunk() {
             send(chunk)?;

@@ -14,7 +14,7 @@ use super::{
     ClusterName, VaultKeys, VaultNode,
     init::NewCluster,
     init_lock::InitRefused,
-    restore::{Plan, bad_archive, cluster_records, inspect, propose_chunks_and_commit},
+    restore::{Plan, bad_archive, cluster_records, inspect, propose_chunks_and_commit, seal_config_of},
 };
 use crate::{
     backup::Inspection,
@@ -38,7 +38,8 @@ pub struct StoredSnapshot {
 }
 
 impl VaultNode {
-    fn stored_snapshot_path(&self) -> PathBuf {
+    /// Returns the path of the snapshot that waits for its unseal keys.
+    pub(super) fn stored_snapshot_path(&self) -> PathBuf {
         self.settings.dir.snapshots_dir().join(STORED_SNAPSHOT)
     }
 
@@ -70,11 +71,7 @@ impl VaultNode {
     ) -> Result<SealConfig, ApiError> {
         self.check_space_to_restore(archive)?;
         let (backup, found) = inspect(archive, inspection).await?;
-        let config = found.seal_config().map_err(bad_archive)?;
-        if (config.vault_id, config.root_generation) != (backup.seal.vault_id, backup.seal.root_generation) {
-            return Err(ApiError::invalid("the snapshot contains the seal configuration of another vault"));
-        }
-        Ok(config)
+        seal_config_of(&backup, &found)
     }
 
     /// Stores a snapshot on this empty node until its unseal keys are entered.
@@ -99,13 +96,11 @@ impl VaultNode {
                 self.stored_snapshot_path().display()
             )));
         }
+        if self.has_replaced_data() {
+            return Err(ApiError::invalid("Vault is already initialized"));
+        }
         let config = self.inspect_stored(archive, request.inspection).await?;
-        let failed = |e: &dyn std::fmt::Display| ApiError::internal("storing a snapshot", e);
-        let synced = std::fs::File::open(archive).and_then(|file| file.sync_all());
-        synced.map_err(|e| failed(&e))?;
-        std::fs::rename(archive, self.stored_snapshot_path()).map_err(|e| failed(&e))?;
-        let dir = std::fs::File::open(self.settings.dir.snapshots_dir()).and_then(|dir| dir.sync_all());
-        dir.map_err(|e| failed(&e))?;
+        self.keep_snapshot_file(archive)?;
         tracing::info!(
             vault_id = %config.vault_id,
             root_generation = config.root_generation,
@@ -116,10 +111,20 @@ impl VaultNode {
         Ok(())
     }
 
+    /// Durably moves an uploaded archive to the path of the stored snapshot.
+    pub(super) fn keep_snapshot_file(&self, archive: &Path) -> Result<(), ApiError> {
+        std::fs::File::open(archive)
+            .and_then(|file| file.sync_all())
+            .and_then(|()| std::fs::rename(archive, self.stored_snapshot_path()))
+            .and_then(|()| std::fs::File::open(self.settings.dir.snapshots_dir())?.sync_all())
+            .map_err(|e| ApiError::internal("storing a snapshot", &e))
+    }
+
     /// Moves the stored snapshot to [`SET_ASIDE`].
     /// It is not deleted, because there may be no other copy.
     fn move_stored_snapshot_away(&self) {
         self.stored_snapshot.lock().take();
+        self.fence_without_replacement();
         let directory = self.data_dir().join(SET_ASIDE);
         let path = directory.join(format!("{}.snap", keystead_raft::clock::wall_ms()));
         let moved = std::fs::create_dir_all(&directory)
@@ -198,6 +203,7 @@ impl VaultNode {
                 return Err(error);
             }
         };
+        self.remove_replaced_data().await?;
         let _init_lock = match self.lock_init(Some(config.vault_id)).await {
             Ok(guard) => guard,
             Err(InitRefused(why)) => {
@@ -248,7 +254,7 @@ impl VaultNode {
             keep: cluster_records(&keys)?,
             intersect: Vec::new(),
             leave_out: Vec::new(),
-            replace: None,
+            replace: Vec::new(),
             checks: Vec::new(),
             reencrypt: None,
         };

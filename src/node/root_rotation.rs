@@ -246,13 +246,16 @@ impl VaultNode {
                 None => return self.seal_after_missed_root(config.root_generation),
             }
         };
+        let reloaded = reloaded.and_then(|reloaded| {
+            Arc::new(reloaded).with_restored_token_key(&*replica.state()).map_err(|e| e.to_string())
+        });
         match reloaded {
             Ok(reloaded) => {
                 let replaced = reloaded.root_generation() != keys.root_generation();
                 let mut current = self.keys.write();
                 // The node may have been sealed in the meantime.
                 if current.as_ref().is_some_and(|current| Arc::ptr_eq(current, &keys)) {
-                    *current = Some(Arc::new(reloaded));
+                    *current = Some(reloaded);
                 }
                 drop(current);
                 if replaced {

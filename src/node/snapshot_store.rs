@@ -299,7 +299,8 @@ fn create(path: &Path) -> io::Result<fs::File> {
     OpenOptions::new().create_new(true).write(true).mode(0o600).open(path)
 }
 
-fn put_file(
+/// Writes an archive to `file` in `dir`, see [`SnapshotStore::put`]. Blocks until it is complete.
+pub(super) fn put_file(
     dir: &Path,
     file: &str,
     mut archive: Archive,

@@ -354,7 +354,7 @@ impl VaultNode {
             let text = "the root key was replaced during the unseal; enter shares of the new one";
             return Err(ApiError::invalid(text));
         };
-        *current = Some(keys);
+        *current = Some(keys.with_restored_token_key(&*replica.state())?);
         self.missed_root_rotation.lock().take();
         Ok(())
     }

@@ -22,7 +22,8 @@ pub(crate) fn find_by_token(
     txn: &mut Transaction,
 ) -> Result<Option<Arc<TokenRecord>>, ApiError> {
     let record = if batch::is_batch_token(token) {
-        batch::open(token, &unsealed.barrier).map(Arc::new)
+        let record = batch::open(token, &unsealed.barrier);
+        record.filter(|record| record.created_ms >= unsealed.token_key.since_ms).map(Arc::new)
     } else {
         match token_hash(&unsealed.token_key, token) {
             Some(hash) => find_by_hash(hash, unsealed, txn)?,

@@ -206,7 +206,11 @@ impl TokenRecord {
 }
 
 /// The HMAC key for the hashes of tokens, already absorbed into an HMAC state.
-pub struct TokenKey(Locked<HmacState>);
+pub struct TokenKey {
+    state: Locked<HmacState>,
+    /// Batch tokens that were created before this time belong to replaced data. In milliseconds.
+    since_ms: u64,
+}
 
 struct HmacState(Hmac<Sha256>);
 
@@ -216,9 +220,14 @@ impl ZeroizeOnDrop for HmacState {}
 impl TokenKey {
     /// Creates the HMAC state from the derived key.
     pub fn new(key: &DerivedKey<TokenHashing>) -> Self {
+        Self::restored(key, 0)
+    }
+
+    /// Creates the HMAC state from the key of another vault, whose snapshot was restored at `since_ms`.
+    pub fn restored(key: &DerivedKey<TokenHashing>, since_ms: u64) -> Self {
         let mut mac = Hmac::new_from_slice(key.expose()).expect("HMAC accepts keys of every length");
         mac.update(b"keystead/v1/token-path");
-        Self(Locked::new(HmacState(mac)))
+        Self { state: Locked::new(HmacState(mac)), since_ms }
     }
 }
 
@@ -229,7 +238,7 @@ pub(crate) fn token_hash(key: &TokenKey, token: &SecretString) -> Option<TokenHa
     if text.is_empty() || text.len() > MAX_TOKEN_BYTES || text.chars().any(char::is_control) {
         return None;
     }
-    let mut mac = key.0.expose().0.clone();
+    let mut mac = key.state.expose().0.clone();
     mac.update(text.as_bytes());
     Some(mac.finalize().into_bytes().into())
 }

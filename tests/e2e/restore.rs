@@ -609,13 +609,9 @@ async fn a_snapshot_from_before_a_rekey_restores_with_its_old_keys() {
     digests::assert_equal(&cluster).await;
 }
 
-async fn cluster_for_key_holders() -> Cluster {
-    Box::pin(crate::common::allow_rekey_without_token(crate::common::three_nodes()).ready()).await.unwrap()
-}
-
 #[tokio::test]
 async fn a_snapshot_of_another_cluster_restores_with_its_unseal_keys() {
-    let (cluster, other) = (cluster_for_key_holders().await, ready_cluster().await);
+    let (cluster, other) = (ready_cluster().await, ready_cluster().await);
     for n in 0..30 {
         other.at(n % 3).put(&format!("theirs/{n}"), &json!({ "n": n })).await.unwrap();
     }
@@ -626,33 +622,13 @@ async fn a_snapshot_of_another_cluster_restores_with_its_unseal_keys() {
     assert!(unforced.code == 2 && unforced.stderr.contains("snapshot-force"), "{unforced:?}");
     let ours = restore_with_shares(&cluster, leader, &foreign, &["-force"], cluster.shares()).await;
     assert!(ours.code == 2 && ours.stderr.contains("another vault"), "{ours:?}");
-    let stranger = other.keys().root_token.clone();
 
-    // No existing token is valid after the restore. Key holders generate a new one with the current
-    // cluster's shares.
     let restored = restore_with_shares(&cluster, leader, &foreign, &["-force"], other.shares()).await;
     assert_restored(&restored);
-    assert!(restored.stderr.contains("All tokens are invalid now"), "{restored:?}");
-    let node = cluster.at(leader);
-    for token in [&stranger, &cluster.keys().root_token] {
-        let client = node.client().with_token(token);
-        assert_eq!(client.call("GET", "auth/token/lookup-self", None).await.unwrap().status, 403);
-    }
-    // Like the command line, this client sends its saved token, which is now invalid.
-    let client = node.client();
-    let begun =
-        client.call("PUT", "sys/generate-root/attempt", Some(&json!({}))).await.unwrap().ok().unwrap().json();
-    let mut made = begun.clone();
-    for share in cluster.shares() {
-        let body = json!({ "key": share, "nonce": begun["nonce"] });
-        made =
-            client.call("PUT", "sys/generate-root/update", Some(&body)).await.unwrap().ok().unwrap().json();
-    }
-    let decode = format!("-decode={}", made["encoded_token"].as_str().unwrap());
-    let otp = format!("-otp={}", begun["otp"].as_str().unwrap());
-    let token = cluster.cli(leader).run(&["operator", "generate-root", &decode, &otp]).await.unwrap();
+    assert!(restored.stderr.contains("Your token is invalid now"), "{restored:?}");
+    assert_eq!(statuses(&cluster, &cluster.keys().root_token).await, [403; 3]);
     for at in 0..3 {
-        cluster.at(at).set_token(token.stdout.trim());
+        cluster.at(at).set_token(&other.keys().root_token);
         for n in 0..30 {
             assert_eq!(value(&cluster, at, &format!("theirs/{n}")).await, Some(n), "{n} on {at}");
         }
@@ -660,4 +636,115 @@ async fn a_snapshot_of_another_cluster_restores_with_its_unseal_keys() {
     }
     cluster.at(0).put("theirs/0", &json!({ "n": 100 })).await.unwrap();
     digests::assert_equal(&cluster).await;
+}
+
+/// A cluster with auto-unseal whose secret `which` has the number `n`, and its root token.
+async fn auto_unsealed(builder: Builder, keys: &SealKeyFiles, n: u64) -> (Cluster, String) {
+    let cluster = Box::pin(with_seals(builder, keys.stanzas(&["file"])).start()).await.unwrap();
+    let body = json!({ "recovery_shares": 1, "recovery_threshold": 1 });
+    let made = cluster.at(0).call("PUT", "sys/init", Some(&body)).await.unwrap().ok().unwrap().json();
+    let token = made["root_token"].as_str().unwrap().to_owned();
+    cluster.nodes().iter().for_each(|node| node.set_token(&token));
+    cluster.wait_for_voters(cluster.nodes().len(), TIMEOUT).await.unwrap();
+    cluster.mount_kv().await.unwrap();
+    cluster.at(0).put("which", &json!({ "n": n })).await.unwrap();
+    (cluster, token)
+}
+
+/// Runs `operator raft snapshot` with a token, the words of `command`, and a file.
+async fn snapshot_as(cluster: &Cluster, token: &str, command: &str, path: &Path) -> Output {
+    let path = path.display().to_string();
+    let args = ["operator", "raft", "snapshot"].into_iter().chain(command.split(' ')).chain([path.as_str()]);
+    cluster.cli(0).with("VAULT_TOKEN", token).run(&args.collect::<Vec<_>>()).await.unwrap()
+}
+
+/// Returns the first snapshot that a node of the cluster saved before a forced restore.
+fn saved_by_server(cluster: &Cluster) -> PathBuf {
+    let dirs = cluster.nodes().iter().map(|node| node.data_dir().join("snapshots-before-restore"));
+    let files = dirs.filter_map(|dir| std::fs::read_dir(dir).ok()).flatten();
+    files
+        .map(|entry| entry.unwrap().path())
+        .min_by_key(|path| path.file_name().map(ToOwned::to_owned))
+        .unwrap()
+}
+
+/// Checks that every node accepts `token`, and has the number `n` in the secret `which`.
+async fn assert_serves(cluster: &Cluster, token: &str, n: u64) {
+    for (at, node) in cluster.nodes().iter().enumerate() {
+        node.set_token(token);
+        cluster.wait_writable(at, TIMEOUT).await.unwrap();
+        assert_eq!(value(cluster, at, "which").await, Some(n), "on {at}");
+    }
+}
+
+#[tokio::test]
+async fn a_forced_restore_with_the_same_seal_needs_no_keys() {
+    let keys = SealKeyFiles::new();
+    let (source, theirs) = auto_unsealed(crate::common::one_node(), &keys, 1).await;
+    let path = source.directory().join("a.snap");
+    assert_silent(&snapshot_as(&source, &theirs, "save", &path).await);
+    let (stranger, token) = auto_unsealed(crate::common::one_node(), &SealKeyFiles::new(), 3).await;
+    let refused = snapshot_as(&stranger, &token, "restore -force", &path).await;
+    assert!(refused.code == 2 && refused.stderr.contains("no seal of this node"), "{refused:?}");
+    assert_serves(&stranger, &token, 3).await;
+
+    for builder in [crate::common::one_node(), crate::common::three_nodes()] {
+        let (spare, ours) = auto_unsealed(builder, &keys, 2).await;
+        let batch = batch_token(&spare).await;
+        // The second restore is that of a spare cluster that is refreshed on a schedule.
+        for token in [&ours, &theirs] {
+            assert_restored(&snapshot_as(&spare, token, "restore -force", &path).await);
+            assert_serves(&spare, &theirs, 1).await;
+        }
+        for token in [&ours, &batch] {
+            assert!(statuses(&spare, token).await.iter().all(|status| *status == 403));
+        }
+        assert!(statuses(&spare, &batch_token(&spare).await).await.iter().all(|status| *status == 200));
+        spare.at(0).kill();
+        spare.at(0).start().await.unwrap();
+        assert_serves(&spare, &theirs, 1).await;
+
+        let previous = saved_by_server(&spare);
+        let unforced = snapshot_as(&spare, &theirs, "restore", &previous).await;
+        assert!(unforced.code == 2 && unforced.stderr.contains("snapshot-force"), "{unforced:?}");
+        assert_restored(&snapshot_as(&spare, &theirs, "restore -force", &previous).await);
+        assert_serves(&spare, &ours, 2).await;
+    }
+}
+
+#[tokio::test]
+async fn a_single_node_opens_with_the_keys_of_a_forced_snapshot() {
+    let one_node = || Box::pin(crate::common::one_node().ready());
+    let (source, spare) = (one_node().await.unwrap(), one_node().await.unwrap());
+    source.at(0).put("which", &json!({ "n": 1 })).await.unwrap();
+    spare.at(0).put("which", &json!({ "n": 2 })).await.unwrap();
+    let (path, node) = (save(&source, 0, "a.snap").await, spare.at(0));
+    let restart = async || {
+        node.kill();
+        node.start().await.unwrap();
+    };
+
+    // A forged snapshot shows only with its keys. The previous data must still be there then.
+    let forgery = "sed -i 's/n1/n9/' meta.json; sha256sum meta.json state.bin > SHA256SUMS";
+    assert_restored(&restore(&spare, 0, &modify_archive(&path, "forged.snap", forgery), &["-force"]).await);
+    assert!(node.unseal(source.shares()).await.is_err());
+    assert_eq!(restore(&spare, 0, &path, &[]).await.code, 2);
+    restart().await;
+    node.unseal(spare.shares()).await.unwrap();
+    assert_serves(&spare, &spare.keys().root_token, 2).await;
+
+    assert_restored(&restore(&spare, 0, &path, &["-force"]).await);
+    assert_eq!(node.seal_status().await.unwrap()["sealed"], true);
+    assert!(node.unseal(spare.shares()).await.is_err());
+    node.unseal(source.shares()).await.unwrap();
+    assert_serves(&spare, &source.keys().root_token, 1).await;
+
+    // The way back, with a restart before the keys are entered.
+    let token = &source.keys().root_token;
+    assert_restored(&snapshot_as(&spare, token, "restore -force", &saved_by_server(&spare)).await);
+    for _ in 0..2 {
+        restart().await;
+        node.unseal(spare.shares()).await.unwrap();
+        assert_serves(&spare, &spare.keys().root_token, 2).await;
+    }
 }

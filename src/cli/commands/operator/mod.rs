@@ -346,8 +346,9 @@ pub const COMMANDS: &[Command] = &[
                 same. A token stays valid if it is in the snapshot and was valid before. If the restore \
                 fails, nothing changes.\n\n    $ {program} operator raft snapshot restore backup.snap\n\nFor \
                 a snapshot from before a rekey, add -shares and enter the unseal keys of that time. For a \
-                snapshot of another cluster, add -force too. The data are then encrypted again, and the \
-                current unseal keys stay valid.\n\nIf the node is not initialized, enter the unseal keys of \
+                snapshot of another cluster, add -force. The server first saves its present data. A single \
+                node then takes over the keys of the snapshot. Several nodes keep their keys, and need the \
+                same seal or -shares.\n\nIf the node is not initialized, enter the unseal keys of \
                 the snapshot with \"operator unseal\" afterwards. The node then leads a new cluster with the \
                 restored data, and other nodes can join it.",
         flags: restore::FLAGS,

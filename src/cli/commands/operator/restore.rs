@@ -56,16 +56,17 @@ pub fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
         false => &[],
     };
     let session = invocation.session()?;
-    let backup =
-        if replaces_state(invocation, &session) { back_up(invocation, &session, &path)? } else { None };
+    let replaces_state = replaces_state(invocation, &session);
+    let backup = if replaces_state { back_up(invocation, &session, &path)? } else { None };
     let root = if shares { Some(root_header(invocation)?) } else { None };
     let response =
         session.upload(target, query, &path, root, upload_progress(std::io::stderr().is_terminal()));
     invocation.ui.progress("");
     if let Err(error) = response {
-        // The server changed nothing, so the backup is not needed.
-        if let Some(backup) = backup.filter(|_| error.status().is_some_and(|status| status < 500)) {
-            drop(std::fs::remove_file(backup));
+        match backup {
+            Some(backup) if changed_nothing(error.status()) => drop(std::fs::remove_file(backup)),
+            Some(backup) => invocation.ui.warn(&format!("The previous data are in {}.", backup.display())),
+            None => {}
         }
         return Err(invocation.report_api_error("Error installing the snapshot", &error));
     }
@@ -79,8 +80,32 @@ pub fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
             "The node restores the snapshot after you enter its unseal keys with `{program} operator unseal`. Then enter them on the other nodes."
         ));
     }
+    if replaces_state {
+        wait_for_auto_unseal(invocation, &session)?;
+    }
     warn_about_invalid_token(invocation, &session);
     Ok(0)
+}
+
+/// Whether the status of a failed restore proves that the data are unchanged.
+/// 409 means that the outcome is unknown.
+fn changed_nothing(status: Option<u16>) -> bool {
+    status.is_some_and(|status| status < 500 && status != 409)
+}
+
+/// Waits while a single node restores the snapshot of another vault and unseals itself.
+fn wait_for_auto_unseal(invocation: &mut Invocation<'_, '_>, session: &Session) -> Result<(), i32> {
+    const TIMEOUT: Duration = Duration::from_secs(600);
+    let deadline = Instant::now() + TIMEOUT;
+    let is_restoring = |status: Value| status["recovery_seal"] == true && status["sealed"] == true;
+    while seal_status(invocation, session).is_some_and(is_restoring) {
+        if Instant::now() > deadline {
+            invocation.ui.error("The node has the snapshot, but is still sealed. Its log has the reason.");
+            return Err(2);
+        }
+        std::thread::sleep(Duration::from_millis(100));
+    }
+    Ok(())
 }
 
 /// Whether the restore replaces existing data, because the node is initialized and unsealed.
@@ -113,9 +138,10 @@ fn back_up(
     let Some(meta) = File::open(path).ok().and_then(|file| read_meta(file).ok()) else { return Ok(None) };
     let now = rfc3339(keystead_raft::clock::wall_ms());
     let flags = &invocation.flags;
-    let tokens = match flags.bool("revoke-tokens") || (flags.bool("force") && flags.bool("shares")) {
-        true => "All tokens become invalid.",
-        false => "Tokens created since then become invalid.",
+    let tokens = match (flags.bool("revoke-tokens"), flags.bool("force")) {
+        (true, _) => "All tokens become invalid.",
+        (false, true) => "Tokens that are not in the snapshot become invalid.",
+        (false, false) => "Tokens created since then become invalid.",
     };
     let then = second(&rfc3339(meta.keystead.created_ms));
     invocation
@@ -154,8 +180,11 @@ fn warn_about_invalid_token(invocation: &mut Invocation<'_, '_>, session: &Sessi
         && session.preflight("auth/token/lookup-self").is_err_and(|error| error.status() == Some(403));
     if refused {
         let program = invocation.program.command();
-        let all = invocation.flags.bool("revoke-tokens") || invocation.flags.bool("force");
-        let text = match all {
+        let text = match invocation.flags.bool("revoke-tokens") {
+            false if invocation.flags.bool("force") => {
+                "Your token is invalid now. Log in with a token or a password of the restored vault."
+                    .to_owned()
+            }
             false => "Your token is invalid now. Log in again.".to_owned(),
             true => format!(
                 "All tokens are invalid now. To create a root token, set enable_unauthenticated_access = [\"generate-root\"] at the top level of the configuration file of every server, restart and unseal the servers, and run `{program} operator generate-root -init`. Remove the option afterwards."
@@ -204,5 +233,11 @@ mod tests {
         assert_eq!(first, dir.path().join("before-restore-20261224T022631Z.snap"));
         std::fs::write(&first, "").unwrap();
         assert_eq!(backup_path(dir.path(), now), dir.path().join("before-restore-20261224T022631Z-2.snap"));
+    }
+
+    #[test]
+    fn backup_is_kept_if_the_outcome_is_unknown() {
+        assert!(changed_nothing(Some(400)));
+        assert!([Some(409), Some(503), None].into_iter().all(|status| !changed_nothing(status)));
     }
 }
