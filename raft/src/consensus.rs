@@ -81,6 +81,12 @@ impl Leadership {
     pub fn is_leaderless(&self) -> bool {
         self.leaderless_since.is_some_and(|since| since.elapsed() > MAX_LEADER_WAIT)
     }
+
+    /// Returns whether this node, which was the leader in `term`, no longer reaches a majority.
+    /// After an election it would know a later term.
+    pub fn has_lost_quorum(&self, term: u64) -> bool {
+        self.term == term && self.leader.is_none()
+    }
 }
 
 /// Maximum time for which a request waits for a new leader to be elected.

@@ -243,7 +243,19 @@ impl Replica {
 
 impl Consensus for Replica {
     fn propose(&self, txn: Txn) -> BoxFuture<'_, Result<ProposeOutcome, ProposeError>> {
-        Box::pin(self.proposer.propose(txn))
+        Box::pin(async move {
+            let mut leadership = self.leadership();
+            let term = match &*leadership.borrow() {
+                Leadership { leader: None, .. } => return Err(ProposeError::NotLeader),
+                Leadership { term, .. } => *term,
+            };
+            tokio::select! {
+                biased;
+                outcome = self.proposer.propose(txn) => outcome,
+                // The entry stays in the log, and may commit when the quorum is back.
+                Ok(_) = leadership.wait_for(|now| now.has_lost_quorum(term)) => Err(ProposeError::Unknown),
+            }
+        })
     }
 
     fn disk_shortage(&self) -> Option<DiskShortage> {

@@ -2,7 +2,7 @@
 //!
 //! Every attempt has the same id, so the request is executed at most once.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use bincode::{Decode, Encode};
 use bytes::Bytes;
@@ -19,6 +19,10 @@ use crate::logical::{
     request::Request,
     response::{Response, ResponseBody},
 };
+
+/// Time for which a leader that lost its quorum looks for the outcome of a write.
+/// A process that was only suspended finds the next leader in this time.
+const WAIT_WITHOUT_QUORUM: Duration = Duration::from_secs(1);
 
 /// The reply to a node that has forwarded a request.
 #[derive(Encode, Decode)]
@@ -81,13 +85,17 @@ impl Core {
                 LeaderOutcome::Unknown => {
                     metrics::counter!("keystead_core_unknown_outcomes_total").increment(1);
                     if !request.retry {
-                        deadline = Instant::now() + self.settings.unknown_wait;
+                        let isolated = leadership.is_self
+                            && replica.leadership().borrow().has_lost_quorum(leadership.term);
+                        let wait = if isolated { WAIT_WITHOUT_QUORUM } else { self.settings.unknown_wait };
+                        deadline = Instant::now() + wait;
                         request = Arc::new(as_retry(&request)?);
                         context = Arc::default();
                     }
                 }
             }
-            if Instant::now() >= deadline {
+            let leaderless = request.retry && replica.leadership().borrow().is_leaderless();
+            if leaderless || Instant::now() >= deadline {
                 let unknown = request.retry && request.operation.writes();
                 return Err(if unknown { ApiError::OutcomeUnknown } else { ApiError::NoLeader });
             }

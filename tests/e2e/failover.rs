@@ -177,6 +177,24 @@ async fn writes_without_a_quorum_are_refused_with_retry_after() {
 }
 
 #[tokio::test]
+async fn an_isolated_leader_reports_unknown_outcomes_soon() {
+    let cluster = Box::pin(three_nodes().with_net().ready()).await.unwrap();
+    let leader = cluster.leader().await.unwrap();
+    // The client's time limit of 15 s fails the test.
+    let (client, body) = (cluster.at(leader).client(), json!({ "data": {} }));
+    cluster.net().isolate(leader);
+    // Writes to one secret wait for each other.
+    let writes = (0..32).map(|_| client.call("POST", "secret/data/isolated", Some(&body)));
+    for answer in futures_util::future::join_all(writes).await {
+        let answer = answer.unwrap();
+        let unknown = answer.status == 409 && answer.errors().contains("outcome unknown");
+        assert!(unknown || answer.status == 503, "{}", answer.text());
+    }
+    cluster.net().heal();
+    cluster.wait_writable(leader, Duration::from_secs(20)).await.unwrap();
+}
+
+#[tokio::test]
 async fn stopping_a_node_that_just_lost_its_quorum_aborts_its_requests() {
     let cluster = ready_cluster().await;
     let leader = cluster.leader().await.unwrap();
