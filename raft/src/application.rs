@@ -28,8 +28,8 @@ pub struct Peer {
 
 /// Callbacks from replication into the vault: keys, signatures, forwarded requests.
 ///
-/// Only [`serve`](Self::serve), [`unseal`](Self::unseal) and [`certify`](Self::certify) may take
-/// long. The other methods are called on hot paths and must not block.
+/// Only the methods that return a future may take long. The others are called on hot paths and
+/// must not block.
 pub trait Application: Send + Sync + 'static {
     /// Whether this node is unsealed.
     fn is_unsealed(&self) -> bool;
@@ -44,6 +44,10 @@ pub trait Application: Send + Sync + 'static {
     /// Whether the configuration, or a file named in it, cannot be used at the next start.
     fn is_configuration_bad(&self) -> bool {
         false
+    }
+    /// Tests the seals and the configuration now, so that the methods above are up to date.
+    fn test_restart(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async {})
     }
     /// Newest term of the log key `K_log`; `None` while sealed.
     fn log_key_term(&self) -> Option<u32>;

@@ -70,6 +70,8 @@ pub enum Method {
     Certify = 16,
     /// Requests a public key to which the caller encrypts a root key.
     OfferKey = 17,
+    /// Asks a member to test what it needs for a restart. The flags of the reply hold the result.
+    TestRestart = 18,
 }
 
 impl Method {
@@ -93,13 +95,17 @@ impl Method {
             15 => Self::Digest,
             16 => Self::Certify,
             17 => Self::OfferKey,
+            18 => Self::TestRestart,
             _ => return None,
         })
     }
 
     /// Returns whether the caller must have proved that it holds the root key.
     pub fn needs_root_key_proof(self) -> bool {
-        matches!(self, Self::Forward | Self::ReadIndex | Self::Time | Self::RootKey | Self::Certify)
+        matches!(
+            self,
+            Self::Forward | Self::ReadIndex | Self::Time | Self::RootKey | Self::Certify | Self::TestRestart
+        )
     }
 }
 

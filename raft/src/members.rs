@@ -14,7 +14,6 @@ use crate::{
     cluster_view::ClusterView,
     directory::{Directory, DirectoryMember, MembershipError, REPLACEABLE_AFTER},
     directory_writer::DirectoryWriter,
-    safe_to_stop::{self, StopSafety},
 };
 
 /// Time since the last contact within which a voter counts as reachable.
@@ -233,21 +232,6 @@ impl Members {
         }
         let reachable = voters.iter().filter(is_reachable).count();
         Err(MembershipError::Unsafe { node_id: member.node_id.clone(), reachable, voters: voters.len() })
-    }
-
-    /// Returns whether the member with this node id may be stopped safely; `None` if there is none.
-    /// Stopping it must not interrupt the service, as the leader sees it.
-    pub fn safe_to_stop(&self, node_id: &str) -> Option<StopSafety> {
-        safe_to_stop::assess(&self.view, node_id)
-    }
-
-    /// Waits for new status reports of all reachable voters.
-    /// [`safe_to_stop`](Self::safe_to_stop) then uses current data.
-    ///
-    /// # Cancel safety
-    /// Dropping the future changes nothing.
-    pub async fn refresh_status(&self) {
-        safe_to_stop::refresh_status(&self.view).await;
     }
 
     /// Returns whether a member has been silent for three seconds. Its address may have changed.

@@ -3,7 +3,14 @@
 
 use std::time::{Duration, Instant};
 
-use crate::{cluster_view::ClusterView, node_status::NodeStatus};
+use crate::{
+    cluster_view::ClusterView,
+    conn::{CallError, Method},
+    handshake::Channel,
+    node_status::NodeStatus,
+    replica::Replica,
+    server::UNKNOWN_METHOD,
+};
 
 /// Time since the last contact within which the status of a member is used.
 const REACHABLE: Duration = Duration::from_secs(3);
@@ -11,6 +18,8 @@ const REACHABLE: Duration = Duration::from_secs(3);
 /// It is at least two heartbeats, and short enough to notice a voter that has just stopped.
 const AVAILABLE: Duration = Duration::from_millis(1_500);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Maximum time that a member may take to test its seals and its configuration.
+pub const RESTART_TEST_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// Whether a cluster member may be stopped now, and the reasons against it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -182,8 +191,8 @@ fn other_voters(view: &ClusterView, without: u64) -> Vec<OtherVoter> {
     voters.map(voter).collect()
 }
 
-/// Decides on the leader whether a member may be stopped now; `None` if there is no such member.
-pub fn assess(view: &ClusterView, node_id: &str) -> Option<StopSafety> {
+/// Decides from the last status reports whether a member may be stopped.
+fn assess(view: &ClusterView, node_id: &str) -> Option<StopSafety> {
     let directory = view.directory.current();
     let id = directory.by_node_id(node_id)?.raft_id;
     let voters: Vec<u64> = view.raft.voter_ids().collect();
@@ -200,8 +209,53 @@ pub fn assess(view: &ClusterView, node_id: &str) -> Option<StopSafety> {
     Some(safety)
 }
 
+impl Replica {
+    /// Decides on the leader whether a member may be stopped; `None` if there is no such member.
+    /// The member first tests its seals and its configuration, and all voters report their status.
+    ///
+    /// # Cancel safety
+    /// Dropping the future changes nothing.
+    pub async fn safe_to_stop(&self, node_id: &str) -> Option<StopSafety> {
+        let view = &self.view;
+        let id = view.directory.current().by_node_id(node_id)?.raft_id;
+        let tested = self.test_restart(id).await;
+        refresh_status(view).await;
+        let mut safety = assess(view, node_id)?;
+        let serves = view.time_since_contact(id) <= AVAILABLE && !view.node_status(id).sealed;
+        match tested {
+            // A refusal would prevent the upgrade of that member.
+            Err(CallError::Failed(why)) if why == UNKNOWN_METHOD => safety.warnings.push(format!(
+                "the release of {node_id} cannot test its seals on request; its last test may be a minute old"
+            )),
+            Err(error) if serves => safety
+                .reasons
+                .push(format!("{node_id} did not test its seals and its configuration ({error}); try again")),
+            _ => {}
+        }
+        Some(safety)
+    }
+
+    /// Lets a member test what it needs for a restart. Its status then shows the result.
+    async fn test_restart(&self, id: u64) -> Result<(), CallError> {
+        if self.view.is_local(id) {
+            self.application.test_restart().await;
+            return Ok(());
+        }
+        let silent = async {
+            while self.view.time_since_contact(id) <= REACHABLE {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        };
+        let timeout = RESTART_TEST_TIMEOUT + REACHABLE;
+        tokio::select! {
+            answer = self.pool.call(id, Channel::Requests, Method::TestRestart, &[], timeout) => answer.map(drop),
+            () = silent => Err(CallError::Lost),
+        }
+    }
+}
+
 /// Waits until every reachable voter has reported its status once more, at most 1.5 seconds.
-pub async fn refresh_status(view: &ClusterView) {
+async fn refresh_status(view: &ClusterView) {
     let started = Instant::now();
     let is_outdated = |id: u64| {
         let last = view.peers.status(id).map(|peer| peer.last_heard);

@@ -70,6 +70,8 @@ const APPENDS_PER_STREAM: usize = 64;
 const STREAMS_PER_CONNECTION: usize = 8;
 /// Maximum memory for calls in progress on all connections of the cluster port, in KiB.
 pub const CALL_MEMORY_KIB: usize = 256 << 10;
+/// Reason for the refusal of a call that this release does not have.
+pub(crate) const UNKNOWN_METHOD: &str = "unknown method";
 
 /// Server of the cluster port: accepts connections of other nodes and answers their messages.
 pub struct Server {
@@ -424,7 +426,7 @@ impl Server {
     }
 
     async fn call(&self, caller: &Caller, mut payload: Bytes) -> Result<Bytes, String> {
-        let method = payload.first().copied().and_then(Method::from_u8).ok_or("unknown method")?;
+        let method = payload.first().copied().and_then(Method::from_u8).ok_or(UNKNOWN_METHOD)?;
         let body = payload.split_off(1);
         if method.needs_root_key_proof() {
             let channel = caller.hello.channel;
@@ -474,6 +476,11 @@ impl Server {
             }
             Method::Unseal => self.unseal(caller, &body).await,
             Method::Certify => self.certify(caller, body).await,
+            Method::TestRestart => {
+                let application = self.application.clone();
+                let tested = self.requests.spawn(async move { application.test_restart().await }).await;
+                tested.map(|()| Bytes::new()).map_err(|_| "internal error".to_string())
+            }
             Method::Digest => verification::answer_digest_request(self.state.clone(), &body).await,
             Method::ReadIndex => self.read_index.answer().await.map_err(|error| error.to_string()),
         }

@@ -227,9 +227,8 @@ impl Core {
 
     /// Tells whether a member may be stopped, from a fresh response of each member.
     async fn safe_to_stop(&self, request: &Request) -> Result<ResponseBody, ApiError> {
-        self.node.refresh_member_status().await;
         let node_id = Fields(&request.data).text_or_empty("node")?;
-        let safety = self.node.safe_to_stop(&node_id)?;
+        let safety = self.node.safe_to_stop(&node_id).await?;
         let safety = safety.ok_or_else(|| {
             ApiError::invalid("no member has this node id; sys/storage/raft/configuration lists them")
         })?;

@@ -71,7 +71,5 @@ pub trait Membership: Send + Sync + 'static {
     ///
     /// # Errors
     /// [`ApiError::Sealed`] before this node belongs to a cluster.
-    fn safe_to_stop(&self, node_id: &str) -> Result<Option<StopSafety>, ApiError>;
-    /// Asks every member for its status. Waits for the responses until a time limit.
-    fn refresh_member_status(&self) -> BoxFuture<'_, ()>;
+    fn safe_to_stop<'a>(&'a self, node_id: &'a str) -> BoxFuture<'a, Result<Option<StopSafety>, ApiError>>;
 }

@@ -265,7 +265,7 @@ pub struct FakeNode {
     pub initialized: Mutex<bool>,
     pub removed: Mutex<Vec<String>>,
     pub log_level: Mutex<String>,
-    /// Number of calls of `refresh_member_status`.
+    /// Number of calls of `safe_to_stop`.
     pub heard: Mutex<u32>,
     pub warnings: Mutex<Vec<Warning>>,
 }
@@ -559,13 +559,9 @@ impl Membership for FakeNode {
         })
     }
 
-    fn safe_to_stop(&self, node_id: &str) -> Result<Option<StopSafety>, ApiError> {
-        Ok((node_id == "n1").then(StopSafety::default))
-    }
-
-    fn refresh_member_status(&self) -> BoxFuture<'_, ()> {
+    fn safe_to_stop<'a>(&'a self, node_id: &'a str) -> BoxFuture<'a, Result<Option<StopSafety>, ApiError>> {
         *self.heard.lock() += 1;
-        Box::pin(async {})
+        Box::pin(async move { Ok((node_id == "n1").then(StopSafety::default)) })
     }
 }
 

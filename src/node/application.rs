@@ -53,6 +53,10 @@ impl Application for VaultNode {
         self.configuration_bad.load(Ordering::Relaxed)
     }
 
+    fn test_restart(&self) -> BoxFuture<'_, ()> {
+        Box::pin(self.test_seals_and_configuration())
+    }
+
     fn log_key_term(&self) -> Option<u32> {
         self.signing_keys().map(|keys| keys.barrier().key_term())
     }

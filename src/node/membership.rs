@@ -123,16 +123,8 @@ impl Membership for VaultNode {
         })
     }
 
-    fn safe_to_stop(&self, node_id: &str) -> Result<Option<StopSafety>, ApiError> {
-        Ok(self.member_replica()?.members.safe_to_stop(node_id))
-    }
-
-    fn refresh_member_status(&self) -> BoxFuture<'_, ()> {
-        Box::pin(async move {
-            if let Ok(replica) = self.member_replica() {
-                replica.members.refresh_status().await;
-            }
-        })
+    fn safe_to_stop<'a>(&'a self, node_id: &'a str) -> BoxFuture<'a, Result<Option<StopSafety>, ApiError>> {
+        Box::pin(async move { Ok(self.member_replica()?.safe_to_stop(node_id).await) })
     }
 }
 

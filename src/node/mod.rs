@@ -196,6 +196,10 @@ pub struct VaultNode {
     seals_down: AtomicBool,
     /// Whether the configuration, or a file that it names, would prevent a restart.
     configuration_bad: AtomicBool,
+    /// Reads the configuration again, and returns whether a restart would fail.
+    configuration_test: OnceLock<Arc<dyn Fn() -> bool + Send + Sync>>,
+    /// Start of the last test that `sys/ha/safe-to-stop` requested. It is locked during a test.
+    restart_tested: tokio::sync::Mutex<Option<Instant>>,
     /// Pending change of the break-glass shares.
     break_glass: tokio::sync::Mutex<Option<break_glass::BreakGlassOperation>>,
     /// Pending rekey.
@@ -272,6 +276,8 @@ impl VaultNode {
             certificate_bad: AtomicBool::new(false),
             seals_down: AtomicBool::new(false),
             configuration_bad: AtomicBool::new(false),
+            configuration_test: OnceLock::new(),
+            restart_tested: tokio::sync::Mutex::default(),
             break_glass: tokio::sync::Mutex::default(),
             rekey: tokio::sync::Mutex::default(),
             root_token: tokio::sync::Mutex::default(),
@@ -360,6 +366,11 @@ impl VaultNode {
     /// Records whether a restart would fail because of the configuration or a file that it names.
     pub fn set_configuration_bad(&self, bad: bool) {
         self.configuration_bad.store(bad, Ordering::Relaxed);
+    }
+
+    /// Sets the blocking function that tells whether the configuration would prevent a restart.
+    pub fn set_configuration_test(&self, is_bad: Arc<dyn Fn() -> bool + Send + Sync>) {
+        self.configuration_test.get_or_init(|| is_bad);
     }
 
     /// Prepares for a shutdown: transfers leadership while requests are still served.

@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use keystead_raft::Consensus as _;
+use keystead_raft::{Consensus as _, safe_to_stop::RESTART_TEST_TIMEOUT};
 use tokio::sync::watch;
 
 use super::{VaultNode, sleep_while_running};
@@ -45,6 +45,27 @@ pub async fn check_seals_regularly(node: Weak<VaultNode>, mut stopping: watch::R
 }
 
 impl VaultNode {
+    /// Tests the seals and the configuration now, for `sys/ha/safe-to-stop`.
+    /// Callers that wait for the same test share the next one.
+    pub(super) async fn test_seals_and_configuration(&self) {
+        let asked = Instant::now();
+        let mut tested = self.restart_tested.lock().await;
+        if tested.is_some_and(|began| began >= asked) {
+            return;
+        }
+        let began = Instant::now();
+        if let Some(is_bad) = self.configuration_test.get().cloned() {
+            self.set_configuration_bad(tokio::task::spawn_blocking(move || is_bad()).await.unwrap_or(true));
+        }
+        if !self.settings.seals.enabled().is_empty()
+            && tokio::time::timeout(RESTART_TEST_TIMEOUT, self.check_seals()).await.is_err()
+        {
+            tracing::warn!("the seals did not all answer within {RESTART_TEST_TIMEOUT:?}");
+            self.seals_down.store(true, Ordering::Relaxed);
+        }
+        *tested = Some(began);
+    }
+
     /// Tests every auto seal once. False if one works but has not encrypted the root key yet.
     pub(super) async fn check_seals(&self) -> bool {
         let mut wrapped = true;

@@ -22,21 +22,27 @@ const POLL: Duration = Duration::from_secs(3);
 /// # Cancel safety
 /// Dropping the future ends the checks.
 pub async fn watch(paths: Vec<PathBuf>, node: Weak<VaultNode>) {
-    let paths = Arc::new(paths);
-    let mut known = None;
-    loop {
-        let checked = Arc::clone(&paths);
-        let problem = tokio::task::spawn_blocking(move || check(&checked).err().map(|CommandError(why)| why));
-        let problem = problem.await.unwrap_or_default();
-        let Some(node) = node.upgrade() else { return };
-        node.set_configuration_bad(problem.is_some());
-        if problem != known {
+    let known = parking_lot::Mutex::new(None);
+    let is_bad = Arc::new(move || {
+        let mut known = known.lock();
+        let problem = check(&paths).err().map(|CommandError(why)| why);
+        if problem != *known {
             match &problem {
                 Some(why) => tracing::warn!("a restart of this node would fail: {why}"),
                 None => tracing::info!("the configuration is valid again"),
             }
-            known = problem;
+            *known = problem;
         }
+        known.is_some()
+    });
+    if let Some(node) = node.upgrade() {
+        node.set_configuration_test(is_bad.clone());
+    }
+    loop {
+        let is_bad = Arc::clone(&is_bad);
+        let bad = tokio::task::spawn_blocking(move || is_bad()).await.unwrap_or_default();
+        let Some(node) = node.upgrade() else { return };
+        node.set_configuration_bad(bad);
         drop(node);
         tokio::time::sleep(POLL).await;
     }

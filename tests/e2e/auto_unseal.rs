@@ -227,6 +227,34 @@ async fn break_glass_opens_when_every_seal_is_gone() {
 }
 
 #[tokio::test]
+async fn safe_to_stop_tests_the_seal_at_that_moment() {
+    let keys = SealKeyFiles::new();
+    let cluster = Box::pin(with_seals(three_nodes(), keys.stanzas(&["file"])).start()).await.unwrap();
+    init(&cluster).await;
+    cluster.wait_for_voters(3, TIMEOUT).await.unwrap();
+    let reasons = async |node: &keystead_chaos::Node| {
+        node.call("GET", "sys/ha/safe-to-stop", None).await.unwrap().ok().unwrap().data()["reasons"]
+            .to_string()
+    };
+    let (aside, key) = (keys.path("aside"), fs::read(keys.path("file")).unwrap());
+    // The leader and the standbys.
+    for node in cluster.nodes() {
+        wait_until_unsealed(node).await;
+        fs::write(keys.path("file"), "no key").unwrap();
+        let without_key = reasons(node).await;
+        assert!(without_key.contains("none of its seals works"), "{without_key}");
+        fs::write(keys.path("file"), &key).unwrap();
+        fs::rename(node.config_file(), &aside).unwrap();
+        let without_file = reasons(node).await;
+        assert!(
+            without_file.contains("its configuration") && !without_file.contains("seals"),
+            "{without_file}"
+        );
+        fs::rename(&aside, node.config_file()).unwrap();
+    }
+}
+
+#[tokio::test]
 async fn a_vault_migrates_to_auto_unseal_and_back() {
     let keys = SealKeyFiles::new();
     let cluster = Box::pin(three_nodes().ready()).await.unwrap();
