@@ -10,6 +10,11 @@
 //! MAC covers a fresh challenge and the ids of both processes, so a recorded message cannot be
 //! replayed. The message contains all clusters from which its sender's cluster descends. A cluster
 //! that was restored from a snapshot descends from none, so it does not stop the original cluster.
+//!
+//! A server at a `retry_join` address of a recovered copy could pass its messages on to the
+//! original cluster. So the sender also signs the address that it has called. If that is not an
+//! address of this cluster, the receiver asks its members on the cluster port. A recovered member
+//! never answers there again. If all answer, the claim is from a copy and fences no node.
 
 use std::{
     collections::HashSet,
@@ -20,7 +25,8 @@ use std::{
 use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
 use bytes::Bytes;
 use futures_util::future::join_all;
-use keystead_raft::Directory;
+use keystead_limits::LogRateLimiter;
+use keystead_raft::{Directory, ProbeResult};
 use serde_json::{Map, Value};
 
 use super::{JoinTarget, VaultKeys, VaultNode, sleep_while_running};
@@ -39,6 +45,7 @@ const UNSEAL_WAIT: Duration = Duration::from_secs(1);
 /// Validity of a challenge that a node of another cluster must answer.
 pub(super) const CHALLENGE_TTL: Duration = Duration::from_secs(10);
 const CLAIM_TAG: &str = "keystead/v2/epoch-claim";
+const ADDRESS_TAG: &str = "keystead/v2/epoch-address";
 const ANSWER_TAG: &str = "keystead/v2/epoch-answer";
 const EPOCH_PATH: &str = "/v1/sys/storage/raft/bootstrap/epoch";
 /// Maximum number of ancestors in a message.
@@ -125,6 +132,18 @@ impl Exchange<'_> {
         keys.cluster_message_mac(tag, &parts)
     }
 
+    /// Returns the MAC of the address to which the sender has sent its claim.
+    fn address_mac(&self, address: &str, keys: &VaultKeys) -> Mac {
+        let parts = [self.challenge, self.sender.as_bytes(), self.receiver.as_bytes(), address.as_bytes()];
+        keys.cluster_message_mac(ADDRESS_TAG, &parts)
+    }
+
+    /// Returns the address to which a claim was sent. `None` if it is missing or its MAC is wrong.
+    fn verified_address(&self, claim: &Map<String, Value>, keys: &VaultKeys) -> Option<String> {
+        let (address, mac) = (claim.get("address")?.as_str()?, bytes(claim, "address_mac")?);
+        self.address_mac(address, keys).verify(&mac).then(|| address.to_owned())
+    }
+
     /// Returns the lineage with its MAC.
     fn sign(&self, tag: &str, lineage: &Lineage, keys: &VaultKeys) -> Map<String, Value> {
         let mut signed = lineage.document();
@@ -138,6 +157,13 @@ impl Exchange<'_> {
         let mac = bytes(message, "mac")?;
         self.mac(tag, &lineage, keys).verify(&mac).then_some(lineage)
     }
+}
+
+/// A verified message of another cluster.
+struct Claim {
+    lineage: Lineage,
+    /// The address that the sender has called. Earlier releases do not send it.
+    address: Option<String>,
 }
 
 impl VaultNode {
@@ -218,6 +244,9 @@ impl VaultNode {
         body.insert("challenge".to_owned(), BASE64.encode(&theirs).into());
         body.insert("process_id".to_owned(), self.process_id.as_str().into());
         body.insert("nonce".to_owned(), BASE64.encode(nonce).into());
+        body.insert("address".to_owned(), target.address.as_str().into());
+        let address_mac = claim.address_mac(&target.address, keys).finish();
+        body.insert("address_mac".to_owned(), BASE64.encode(address_mac).into());
         let body = Bytes::from(Value::Object(body).to_string());
         let answer = target.request_json("PUT", EPOCH_PATH, Some(body), TIMEOUT).await?;
         let expected = Exchange { challenge: &nonce, sender: receiver, receiver: &self.process_id };
@@ -234,11 +263,11 @@ impl VaultNode {
         let reason = match own.relation(theirs) {
             Relation::SameOrOlder | Relation::Unrelated => return,
             Relation::Descendant => format!(
-                "cluster {own_id} (epoch {}) of this node lost its quorum and was replaced by cluster {theirs_id} (epoch {}), according to {address}. Writes that only this side has are not in the new cluster. To let this node join it, stop this node, run `keystead operator raft rebuild -config=FILE` and start it again",
+                "cluster {own_id} (epoch {}) of this node lost its quorum and was replaced by cluster {theirs_id} (epoch {}), according to {address}. The data of this node is unchanged. If the other cluster is only a copy for a test, stop the copy, then restart and unseal this node. Only if the other cluster is in use instead of this one: stop this node, run `keystead operator raft rebuild -config=FILE` and start it again. That discards the writes that only this side has",
                 own.epoch, theirs.epoch
             ),
             Relation::Sibling => format!(
-                "two recoveries were run for the same cluster: this node belongs to cluster {own_id} (epoch {}), and {address} to cluster {theirs_id} (epoch {}). Both have stopped serving requests. Decide which one to keep, stop all nodes of the other one, and run `keystead operator raft rebuild -config=FILE -force` on them. Start the nodes of the cluster that you keep again, then the others",
+                "two recoveries were run for the same cluster: this node belongs to cluster {own_id} (epoch {}), and {address} to cluster {theirs_id} (epoch {}). The data of this node is unchanged. Decide which cluster to keep, and stop all nodes of the other one. Restart and unseal the nodes that you keep. To let the others join them, run `keystead operator raft rebuild -config=FILE -force` on the others, which discards their data",
                 own.epoch, theirs.epoch
             ),
         };
@@ -262,12 +291,48 @@ impl VaultNode {
             document.insert("process_id".to_owned(), self.process_id.as_str().into());
             return Ok(document);
         }
-        let Some((theirs, answer)) = self.verify_claim(body, &own, &keys) else {
+        let Some((claim, answer)) = self.verify_claim(body, &own, &keys) else {
             metrics::counter!("keystead_epoch_false_claims").increment(1);
             return Err(ApiError::invalid("invalid claim given"));
         };
-        self.fence_if_replaced(&own, &theirs, "another node");
+        if claim.address.as_deref().is_some_and(|address| self.is_own_address(address)) {
+            self.fence_if_replaced(&own, &claim.lineage, "another node");
+        } else if let Some(node) = self.me.upgrade()
+            && matches!(own.relation(&claim.lineage), Relation::Descendant | Relation::Sibling)
+        {
+            tokio::spawn(async move { node.fence_unless_all_members_answer(&own, &claim).await });
+        }
         Ok(answer)
+    }
+
+    /// Whether the configuration of this node names `address`, as `api_addr` or in `retry_join`.
+    fn is_own_address(&self, address: &str) -> bool {
+        let same =
+            |own: &String| own.trim_end_matches('/').eq_ignore_ascii_case(address.trim_end_matches('/'));
+        same(&self.settings.api_addr) || self.settings.retry_join.iter().any(|target| same(&target.address))
+    }
+
+    /// Handles a claim that may have been relayed. A member that does not answer on the cluster
+    /// port may be the recovered one, so the claim then counts.
+    async fn fence_unless_all_members_answer(&self, own: &Lineage, claim: &Claim) {
+        let Some(replica) = self.replica() else { return };
+        let probes = replica.remote_unseal.probe_members().await;
+        if probes
+            .iter()
+            .any(|probe| matches!(probe.result, ProbeResult::Unreachable(_) | ProbeResult::Refused(_)))
+        {
+            return self.fence_if_replaced(own, &claim.lineage, "another node");
+        }
+        metrics::counter!("keystead_epoch_false_claims").increment(1);
+        static LOG_LIMIT: LogRateLimiter = LogRateLimiter::new();
+        if let Some(times) = LOG_LIMIT.check() {
+            tracing::error!(
+                theirs = uuid::format(&claim.lineage.cluster_id),
+                through = claim.address,
+                times,
+                "a recovered copy of this cluster is running. This node continues to serve, because all its members answer and the message came through an unknown address. Stop the copy; for tests, recover with -new-cluster"
+            );
+        }
     }
 
     /// Verifies a signed lineage, and returns it with this node's response.
@@ -277,7 +342,7 @@ impl VaultNode {
         body: &Map<String, Value>,
         own: &Lineage,
         keys: &VaultKeys,
-    ) -> Option<(Lineage, Map<String, Value>)> {
+    ) -> Option<(Claim, Map<String, Value>)> {
         let sender = body.get("process_id")?.as_str()?;
         let challenge: [u8; 32] = bytes(body, "challenge")?.try_into().ok()?;
         let nonce: [u8; 32] = bytes(body, "nonce")?.try_into().ok()?;
@@ -289,7 +354,8 @@ impl VaultNode {
             .then(|| claim.verified(CLAIM_TAG, body, keys))??;
         let answer = Exchange { challenge: &nonce, sender: &self.process_id, receiver: sender };
         let answer = answer.sign(ANSWER_TAG, own, keys);
-        self.epoch_challenges.use_up(&challenge, now).then_some((theirs, answer))
+        let claim = Claim { lineage: theirs, address: claim.verified_address(body, keys) };
+        self.epoch_challenges.use_up(&challenge, now).then_some((claim, answer))
     }
 }
 

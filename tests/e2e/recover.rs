@@ -6,7 +6,7 @@ use crate::common::ready_cluster;
 use std::{fs, time::Duration};
 
 use keystead_chaos::{
-    Cluster, Faults, FileOp, Output, Rule,
+    Cluster, Faults, FileOp, MockServer, Output, Rule,
     cluster::JOIN_TIMEOUT,
     load::{History, Load},
     wait,
@@ -292,6 +292,51 @@ async fn a_recovery_drill_does_not_disturb_the_cluster() {
         cluster.wait_writable(at, SHORT_TIMEOUT).await.unwrap();
         assert_eq!(cluster.at(at).get("drill").await.unwrap(), None);
     }
+}
+
+#[tokio::test]
+async fn a_relayed_claim_counts_only_if_a_member_is_missing() {
+    let cluster = ready_cluster().await;
+    let target = cluster.leader().await.unwrap();
+    let copied = cluster.others(target)[0];
+    cluster.at(copied).stop().await.unwrap();
+    let mut config = cluster.new_node_config("copy").unwrap();
+    let mut relay = MockServer::start(config.tls.as_ref().unwrap()).await.unwrap();
+    config.retry_join = vec![(relay.address, cluster.pki().ca_file())];
+    let copy = cluster.node(config);
+    keystead_chaos::node::copy_directory(&cluster.at(copied).data_dir(), &copy.data_dir()).unwrap();
+    cluster.start_and_unseal(copied).await.unwrap();
+    let data = format!("-data-dir={}", copy.data_dir().display());
+    let recovered = cluster.cli(0).run(&["operator", "raft", "recover", &data, "-yes"]).await.unwrap();
+    assert_eq!(recovered.code, 0, "{recovered:?}");
+
+    let (client, own_address) = (cluster.at(target).client(), cluster.at(target).url());
+    let relaying = tokio::spawn(async move {
+        while let Some(mut request) = relay.next().await {
+            let method = if request.body.is_null() { "GET" } else { "PUT" };
+            // The relay tries to hide itself.
+            if let Some(address) = request.body.get_mut("address") {
+                *address = json!(own_address);
+            }
+            let body = Some(&request.body).filter(|body| !body.is_null());
+            let answer = client.call(method, &request.path["/v1/".len()..], body).await.unwrap();
+            request.answer(answer.status, answer.json());
+        }
+    });
+    copy.start().await.unwrap();
+    cluster.unseal(&copy).await.unwrap();
+    wait::until_now("the relayed claim", TIMEOUT, || {
+        let log = cluster.at(target).log();
+        if log.contains("a recovered copy of this cluster is running") { Ok(()) } else { Err(log) }
+    })
+    .await
+    .unwrap();
+    cluster.wait_writable(target, SHORT_TIMEOUT).await.unwrap();
+
+    // Now the claim may be true: it looks like the recovery of this member behind a load balancer.
+    cluster.at(copied).kill();
+    assert_fenced(&cluster, target, "stop the copy, then restart and unseal this node").await;
+    relaying.abort();
 }
 
 #[tokio::test]
