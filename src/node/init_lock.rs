@@ -6,6 +6,9 @@
 //! lower id continues and the other one stops. So two nodes that name each other in `retry_join`
 //! never both create a vault.
 //!
+//! The question needs no token, so any client can send it. A node that gave way therefore asks its
+//! `retry_join` nodes again, and stops only if one of them objects.
+//!
 //! A node that does not respond is ignored, because a node that is down must not prevent an
 //! initialization. So nodes that cannot reach each other can create two vaults. The same applies to
 //! two nodes of which only one names the other.
@@ -31,8 +34,8 @@ enum State {
     Idle,
     /// This node asks the others. A node with a lower id can still take precedence.
     Asking,
-    /// The node with this id takes precedence.
-    GaveWay(String),
+    /// A caller with a lower id was allowed to create a vault.
+    GaveWay,
     /// This node creates a vault.
     Creating,
 }
@@ -51,9 +54,9 @@ impl InitLock {
     fn allows(&self, other: &str, own: &str) -> bool {
         let mut state = self.0.lock();
         match *state {
-            State::Idle | State::GaveWay(_) => true,
+            State::Idle | State::GaveWay => true,
             State::Asking if other < own => {
-                *state = State::GaveWay(other.to_owned());
+                *state = State::GaveWay;
                 true
             }
             State::Asking | State::Creating => false,
@@ -67,16 +70,9 @@ pub struct InitGuard<'a>(&'a InitLock);
 
 impl InitGuard<'_> {
     /// Takes the lock after all other nodes agreed.
-    ///
-    /// # Errors
-    /// The id of a node that took precedence in the meantime.
-    fn acquire(&self) -> Result<(), String> {
-        let mut state = self.0.0.lock();
-        if let State::GaveWay(first) = &*state {
-            return Err(first.clone());
-        }
-        *state = State::Creating;
-        Ok(())
+    /// Returns false if this node gave way in the meantime. It must then ask them again.
+    fn acquire(&self) -> bool {
+        std::mem::replace(&mut *self.0.0.lock(), State::Creating) != State::GaveWay
     }
 }
 
@@ -93,6 +89,7 @@ pub struct InitRefused(pub String);
 
 impl InitRefused {
     fn by_init_of(node_id: &str) -> Self {
+        let node_id = node_id.escape_debug();
         Self(format!(
             "Vault is already initialized, or about to be: node {node_id} is initializing it now. Enter its unseal keys here to join it. If that initialization fails, try again"
         ))
@@ -141,6 +138,15 @@ impl VaultNode {
             restores: restores.map(|vault_id| vault_id.to_string()).unwrap_or_default(),
         };
         let body = Bytes::from(serde_json::to_vec(&question).expect("a struct of strings is valid JSON"));
+        self.ask_all(&body).await?;
+        if !guard.acquire() {
+            self.ask_all(&body).await?;
+        }
+        Ok(guard)
+    }
+
+    /// Asks all `retry_join` nodes whether this node may create a vault.
+    async fn ask_all(&self, body: &Bytes) -> Result<(), InitRefused> {
         let targets = self.targets.read().clone();
         let answers = join_all(targets.iter().map(|target| ask(target, body.clone()))).await;
         for (target, answer) in targets.iter().zip(answers) {
@@ -156,8 +162,7 @@ impl VaultNode {
                 }
             }
         }
-        guard.acquire().map_err(|first| InitRefused::by_init_of(&first))?;
-        Ok(guard)
+        Ok(())
     }
 
     /// Answers another node that asks whether it may create a vault.
@@ -212,7 +217,7 @@ mod tests {
     use super::*;
 
     /// Runs the steps of two nodes in the given order and returns which ones may create a vault.
-    /// Each node begins, asks the other one, and takes the lock.
+    /// Each node begins, asks the other one, and takes the lock or asks again.
     fn race(order: &[usize]) -> [bool; 2] {
         let locks = [InitLock::default(), InitLock::default()];
         let ids = ["n1", "n2"];
@@ -225,7 +230,8 @@ mod tests {
                 2 if !allowed[node] => {}
                 0 => guards[node] = Some(locks[node].begin()),
                 1 => allowed[node] = locks[other].allows(ids[node], ids[other]),
-                _ => allowed[node] = guards[node].as_ref().unwrap().acquire().is_ok(),
+                _ if guards[node].as_ref().unwrap().acquire() => {}
+                _ => allowed[node] = locks[other].allows(ids[node], ids[other]),
             }
             steps[node] += 1;
             if steps[node] > 1 && !allowed[node] {
@@ -248,7 +254,7 @@ mod tests {
     fn a_failed_init_releases_the_lock() {
         let lock = InitLock::default();
         let guard = lock.begin();
-        guard.acquire().unwrap();
+        assert!(guard.acquire());
         assert!(!lock.allows("n1", "n2"));
         drop(guard);
         assert!(lock.allows("n3", "n2"));

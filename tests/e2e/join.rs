@@ -319,3 +319,27 @@ async fn an_empty_node_says_why_it_reaches_no_member() {
     std::fs::copy(cluster.pki().ca_file(), foreign.ca_file()).unwrap();
     cluster.unseal(&node).await.unwrap();
 }
+
+#[tokio::test]
+async fn a_client_cannot_take_the_init_lock() {
+    let mut cluster = Box::pin(one_node().prepare()).await.unwrap();
+    let node = cluster.at(0);
+    let mut other = keystead_chaos::MockServer::start(&cluster.pki().issue("other").unwrap()).await.unwrap();
+    node.configure(|config| config.retry_join = vec![(other.address, cluster.pki().ca_file())]);
+    node.start().await.unwrap();
+    let client = node.client();
+    // The false question arrives while the node waits for the answer to its own.
+    let answering = tokio::spawn(async move {
+        while let Some(request) = other.next().await {
+            if request.path.ends_with("/init-lock") {
+                let question = json!({ "server_id": "!", "process_id": "x", "restores": "" });
+                client.call("PUT", "sys/storage/raft/bootstrap/init-lock", Some(&question)).await.unwrap();
+                request.answer(200, json!({ "answer": "allowed" }));
+            } else {
+                request.answer(503, json!({ "errors": ["Vault is sealed"] }));
+            }
+        }
+    });
+    cluster.init(0).await.unwrap();
+    answering.abort();
+}
