@@ -245,7 +245,12 @@ impl VaultNode {
         let seals = &self.settings.seals;
         // A seal that needs an operator is used, too. It does not repeat dangerous calls, such as a
         // login with a wrong PIN.
-        Some(match config.unwrap_root_with_seal(seal, entry).await {
+        let joins = self.replica().is_none() && self.stored_snapshot.lock().is_none();
+        let root = match joins {
+            true => config.unwrap_root_to_join(seal, entry).await,
+            false => config.unwrap_root_with_seal(seal, entry).await,
+        };
+        Some(match root {
             Ok(root) => {
                 seals.record(seal, Ok(()));
                 Ok(root)

@@ -73,6 +73,16 @@ pub trait AutoSeal: Send + Sync + 'static {
     /// Decrypts the result of [`AutoSeal::encrypt`].
     fn decrypt<'a>(&'a self, sealed: &'a SealedKek, aad: &'a [u8]) -> BoxFuture<'a, Result<Kek, SealError>>;
 
+    /// Decrypts like [`AutoSeal::decrypt`], but only with the key that the configuration names.
+    /// It differs for a service that finds the key in the ciphertext.
+    fn decrypt_with_configured_key<'a>(
+        &'a self,
+        sealed: &'a SealedKek,
+        aad: &'a [u8],
+    ) -> BoxFuture<'a, Result<Kek, SealError>> {
+        self.decrypt(sealed, aad)
+    }
+
     /// Returns random bytes from the seal's generator, or `None` if it has none.
     ///
     /// These bytes are only mixed with random bytes of the operating system, and never used alone.

@@ -60,7 +60,25 @@ impl SealConfig {
         (entry, sealed): (&SealEntry, &SealedKek),
     ) -> Result<RootKey, AutoUnsealError> {
         let kek = seal.decrypt(sealed, &kek_aad(self.vault_id, &entry.wrap)).await?;
-        let root = entry.wrap.open(self.vault_id, &kek)?;
+        self.unwrap_root_with_kek(entry, &kek)
+    }
+
+    /// Unwraps the root key of a cluster that this node wants to join.
+    /// Any server can offer a cluster, so only the configured key of the seal may decrypt.
+    ///
+    /// # Errors
+    /// [`AutoUnsealError`]; it contains no secrets.
+    pub async fn unwrap_root_to_join(
+        &self,
+        seal: &dyn AutoSeal,
+        (entry, sealed): (&SealEntry, &SealedKek),
+    ) -> Result<RootKey, AutoUnsealError> {
+        let kek = seal.decrypt_with_configured_key(sealed, &kek_aad(self.vault_id, &entry.wrap)).await?;
+        self.unwrap_root_with_kek(entry, &kek)
+    }
+
+    fn unwrap_root_with_kek(&self, entry: &SealEntry, kek: &Kek) -> Result<RootKey, AutoUnsealError> {
+        let root = entry.wrap.open(self.vault_id, kek)?;
         self.verify(&root)?;
         Ok(root)
     }

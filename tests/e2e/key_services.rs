@@ -279,6 +279,27 @@ async fn a_node_unseals_itself_with_aws_kms() {
 
 #[tokio::test]
 #[ignore = "needs tests/.venv, which tests/run makes"]
+async fn a_node_joins_only_with_its_configured_kms_key() {
+    let aws = Aws::start().await;
+    let user = aws.user("node", "kms:*crypt").await;
+    let right = aws.stanza(&user, "alias/keystead");
+    let cluster = Box::pin(with_seals(one_node(), vec![right.clone()]).start()).await.unwrap();
+    init(&cluster).await;
+    wait_until_unsealed(cluster.at(0)).await;
+    let node = cluster.node(cluster.new_node_config("new").unwrap());
+    let other = aws.stanza(&user, &aws.create_key().await);
+    node.configure(|config| config.lines = vec![other]);
+    node.start().await.unwrap();
+    wait_for_log(&node, "a seal does not work").await;
+    assert_eq!(node.seal_status().await.unwrap()["sealed"], true);
+    node.kill();
+    node.configure(|config| config.lines = vec![right]);
+    node.start().await.unwrap();
+    wait_until_unsealed(&node).await;
+}
+
+#[tokio::test]
+#[ignore = "needs tests/.venv, which tests/run makes"]
 async fn errors_of_aws_kms_name_the_remedy() {
     let aws = Aws::start().await;
     let (user, reader) = (aws.user("node", "kms:*crypt").await, aws.user("reader", "kms:Decrypt").await);

@@ -48,12 +48,13 @@ struct Encrypted {
 }
 
 /// A request to decrypt.
-/// It does not contain the id of the key, because AWS finds it in the ciphertext. So an alias may
-/// point to a new key.
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct Decrypt<'a> {
     ciphertext_blob: &'a str,
+    /// Without it, AWS finds the key in the ciphertext. So an alias may point to a new key.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key_id: Option<&'a str>,
 }
 
 #[derive(Deserialize)]
@@ -77,6 +78,13 @@ impl AwsKms {
             None => role_credentials(&config.region),
         };
         Self { config, role }
+    }
+
+    async fn decrypt_with(&self, ciphertext: &[u8], key_id: Option<&str>) -> Result<SecretBytes, SealError> {
+        let request = Decrypt { ciphertext_blob: &BASE64_STANDARD.encode(ciphertext), key_id };
+        let decrypted: Decrypted = self.call("Decrypt", &request).await?;
+        let text = SecretString::new(decrypted.plaintext);
+        BASE64_STANDARD.decode(text.expose()).map(SecretBytes::from).map_err(|_| invalid_response("AWS KMS"))
     }
 
     async fn call<T: DeserializeOwned>(
@@ -220,10 +228,11 @@ impl KeyService for AwsKms {
     }
 
     async fn decrypt(&self, ciphertext: &[u8]) -> Result<SecretBytes, SealError> {
-        let request = Decrypt { ciphertext_blob: &BASE64_STANDARD.encode(ciphertext) };
-        let decrypted: Decrypted = self.call("Decrypt", &request).await?;
-        let text = SecretString::new(decrypted.plaintext);
-        BASE64_STANDARD.decode(text.expose()).map(SecretBytes::from).map_err(|_| invalid_response("AWS KMS"))
+        self.decrypt_with(ciphertext, None).await
+    }
+
+    async fn decrypt_with_configured_key(&self, ciphertext: &[u8]) -> Result<SecretBytes, SealError> {
+        self.decrypt_with(ciphertext, Some(&self.config.key_id)).await
     }
 }
 

@@ -63,6 +63,21 @@ trait KeyService: Send + Sync + 'static {
 
     /// Decrypts a ciphertext, whichever version of the key encrypted it.
     fn decrypt(&self, ciphertext: &[u8]) -> impl Future<Output = Result<SecretBytes, SealError>> + Send;
+
+    /// Decrypts a ciphertext of the configured key only.
+    fn decrypt_with_configured_key(
+        &self,
+        ciphertext: &[u8],
+    ) -> impl Future<Output = Result<SecretBytes, SealError>> + Send {
+        self.decrypt(ciphertext)
+    }
+}
+
+/// The keys with which a service may decrypt.
+#[derive(Clone, Copy)]
+enum Keys {
+    Any,
+    Configured,
 }
 
 /// An auto seal that uses a [`KeyService`].
@@ -96,7 +111,7 @@ impl<S: KeyService> KeyServiceSeal<S> {
             let text = "the ciphertext or the key id of the service is too long; use a shorter key name";
             return Err(SealError::NeedsOperator(text.to_owned()));
         }
-        match self.decrypt_kek(&sealed, aad).await?.ct_eq(kek) {
+        match self.decrypt_kek(&sealed, aad, Keys::Any).await?.ct_eq(kek) {
             true => Ok(sealed),
             false => {
                 Err(SealError::Unavailable("the service decrypts to other data than it encrypted".to_owned()))
@@ -104,10 +119,13 @@ impl<S: KeyService> KeyServiceSeal<S> {
         }
     }
 
-    async fn decrypt_kek(&self, sealed: &SealedKek, aad: &[u8]) -> Result<Kek, SealError> {
+    async fn decrypt_kek(&self, sealed: &SealedKek, aad: &[u8], keys: Keys) -> Result<Kek, SealError> {
         let wrong = |what: &str| SealError::WrongKey(format!("the encrypted key has {what}"));
         let ciphertext = sealed.blob.strip_prefix(&[FORMAT]).ok_or_else(|| wrong("an unknown format"))?;
-        let text = self.service.decrypt(ciphertext).await?;
+        let text = match keys {
+            Keys::Any => self.service.decrypt(ciphertext).await?,
+            Keys::Configured => self.service.decrypt_with_configured_key(ciphertext).await?,
+        };
         match text.split_at_checked(Kek::LEN) {
             Some((kek, bound)) if bound == hash::<S>(aad) => Ok(Kek::filled(|own| own.copy_from_slice(kek))),
             _ => Err(wrong("been encrypted for another seal or vault")),
@@ -149,7 +167,19 @@ impl<S: KeyService> AutoSeal for KeyServiceSeal<S> {
     }
 
     fn decrypt<'a>(&'a self, sealed: &'a SealedKek, aad: &'a [u8]) -> BoxFuture<'a, Result<Kek, SealError>> {
-        Box::pin(async move { self.decrypt_kek(sealed, aad).await.map_err(|fault| self.named(fault)) })
+        Box::pin(
+            async move { self.decrypt_kek(sealed, aad, Keys::Any).await.map_err(|fault| self.named(fault)) },
+        )
+    }
+
+    fn decrypt_with_configured_key<'a>(
+        &'a self,
+        sealed: &'a SealedKek,
+        aad: &'a [u8],
+    ) -> BoxFuture<'a, Result<Kek, SealError>> {
+        Box::pin(async move {
+            self.decrypt_kek(sealed, aad, Keys::Configured).await.map_err(|fault| self.named(fault))
+        })
     }
 
     fn random(&self, _len: usize) -> BoxFuture<'_, Result<Option<SecretBytes>, SealError>> {
