@@ -1,15 +1,35 @@
 //! Failover drills: each starts a cluster, writes to it, causes one fault, and measures the effect.
 
-use std::{fmt, path::PathBuf, str::FromStr, time::Duration};
-
-use serde::{Deserialize, Serialize};
-use serde_json::json;
-
-use crate::{
-    Builder, Client, Cluster, Error, History, Load, Node, Result, cluster::JOIN_TIMEOUT, load::WriteOutcome,
-    small_disk::SmallDisk, softhsm, wait,
+use std::{
+    cell::{Cell, RefCell},
+    fmt,
+    path::{Path, PathBuf},
+    pin::pin,
+    str::FromStr,
+    time::{Duration, Instant},
 };
 
+use serde_json::{Value, json};
+use tempfile::TempDir;
+use zeroize::Zeroizing;
+
+use crate::{
+    Builder, Client, Cluster, Error, History, Load, Node, Result,
+    drill_result::{Measurement, RestoredSnapshot, Verdict, millis, precise_millis},
+    load::WriteOutcome,
+    small_disk::SmallDisk,
+    softhsm, wait,
+};
+
+/// Name of the environment variable that marks the server processes of a drill.
+///
+/// They may hold a copy of a real vault. So they write to none of its audit devices, and take no
+/// scheduled snapshots, which would replace its backups. They accept clients on loopback despite an
+/// allow list, and end with the drill.
+pub const DRILL_NODE: &str = "KEYSTEAD_DRILL_NODE";
+
+/// Indexes of the nodes.
+const NODES: [usize; 3] = [0, 1, 2];
 /// Number of writers, and the pause of each between two writes.
 const WRITERS: usize = 4;
 const PAUSE: Duration = Duration::from_millis(10);
@@ -17,8 +37,14 @@ const PAUSE: Duration = Duration::from_millis(10);
 const WRITES: usize = 150;
 /// Time limit for everything that the cluster does by itself.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
-/// Time for which a partition lasts after another node became the leader.
-const PARTITION: Duration = Duration::from_secs(2);
+/// Time limit for the start of the cluster.
+const START_TIMEOUT: Duration = Duration::from_secs(90);
+/// Time limit for a drill, in addition to twice the limit for the recovery time.
+const DRILL_TIMEOUT: Duration = Duration::from_secs(120);
+/// Time for which a drill waits for writes to resume after the recovery time has exceeded its limit.
+const OVERTIME: Duration = Duration::from_secs(20);
+/// Time between two checks whether a drill must end early.
+const WATCH_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A failover drill, named after its fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -76,6 +102,15 @@ impl Drill {
             Self::Restore => "all disks are lost, and a snapshot is restored",
         }
     }
+
+    /// Returns the default limit for the time without writes (RTO).
+    pub fn max_rto(self) -> Duration {
+        Duration::from_secs(match self {
+            Self::LeaderTransfer | Self::NodeLoss | Self::HsmLoss => 3,
+            Self::LeaderKill | Self::Partition | Self::DiskFull => 5,
+            Self::Restore => 300,
+        })
+    }
 }
 
 impl fmt::Display for Drill {
@@ -94,9 +129,9 @@ impl FromStr for Drill {
     }
 }
 
-/// Server executable and additional configuration lines for the cluster of a drill.
-#[derive(Debug, Clone)]
-pub struct Settings {
+/// Server executable, additional configuration lines and limits of a drill.
+#[derive(Default)]
+pub struct Settings<'a> {
     /// The program to run.
     pub binary: PathBuf,
     /// Additional lines in the `storage` stanza.
@@ -105,87 +140,166 @@ pub struct Settings {
     pub listener_lines: Vec<String>,
     /// Additional lines at the top level.
     pub lines: Vec<String>,
+    /// Limit for the time without writes, instead of [`Drill::max_rto`].
+    pub max_rto: Option<Duration>,
+    /// The snapshot that [`Drill::Restore`] uses instead of test data.
+    pub backup: Option<Backup<'a>>,
 }
 
-/// A write: its end and duration in milliseconds, and whether it was acknowledged.
-/// The end counts from the start of the first write.
-pub type DrillSample = (u32, f64, bool);
-
-/// Result of a drill: recovery time, lost writes and all samples. Times are in milliseconds.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct Measurement {
-    /// Name of the drill.
-    pub drill: String,
-    /// Why it did not run.
-    pub skipped: Option<String>,
-    /// Longest time without an acknowledged write after the fault (recovery time, RTO).
-    pub without_writes_ms: u32,
-    /// Number of acknowledged writes that were lost (recovery point, RPO).
-    pub lost_writes: usize,
-    /// Number of acknowledged writes.
-    pub acknowledged: usize,
-    /// Number of writes that failed. The drill does not repeat them, as a client would.
-    pub errors: usize,
-    /// Time from the fault until all nodes work again. It includes the time in which the drill waits.
-    pub recovered_ms: u32,
-    /// When the fault began.
-    pub fault_ms: u32,
-    /// All writes.
-    pub samples: Vec<DrillSample>,
+impl Settings<'_> {
+    /// Returns the limit for the time without writes in a drill.
+    pub fn max_rto(&self, drill: Drill) -> Duration {
+        self.max_rto.unwrap_or(drill.max_rto())
+    }
 }
 
-/// Runs a failover drill on a new cluster. `progress` gets a short text for each step.
+/// A snapshot of a real vault, and its keys.
+pub struct Backup<'a> {
+    /// Absolute path and age of the snapshot.
+    pub snapshot: RestoredSnapshot,
+    /// The unseal keys or break-glass keys.
+    pub keys: &'a [String],
+}
+
+/// Why a drill ended early.
+enum Stop {
+    Failed(Error),
+    /// The text says what has ended the run.
+    Aborted(String),
+    Skipped(String),
+}
+
+impl From<Error> for Stop {
+    fn from(error: Error) -> Self {
+        Self::Failed(error)
+    }
+}
+
+/// Runs a failover drill on a new cluster, and returns its result with the verdict.
 ///
-/// # Errors
-/// The first step that failed. The cluster then did not survive the fault, or could not start.
-pub async fn run(drill: Drill, settings: &Settings, progress: &mut dyn FnMut(&str)) -> Result<Measurement> {
+/// `progress` gets a short text for each step. When `abort` returns a reason, the drill ends. In
+/// each case its processes, mounts and files are gone afterwards.
+pub async fn run(
+    drill: Drill,
+    settings: &Settings<'_>,
+    progress: &mut dyn FnMut(&str),
+    abort: impl Future<Output = String>,
+) -> Measurement {
+    let mut measured = Measurement::new(drill, settings.max_rto(drill));
+    let backup = settings.backup.as_ref().filter(|_| drill == Drill::Restore);
+    measured.snapshot = backup.map(|backup| backup.snapshot.clone());
+    let mut abort = pin!(abort);
     progress("starting three nodes");
+    let start = Box::pin(Site::start(drill, settings, backup.is_none()));
+    let result = match supervise(start, START_TIMEOUT, &mut abort).await {
+        Ok(site) => {
+            let exercise = Exercise::new(drill, &site, backup, measured, progress);
+            let work = async {
+                tokio::select! {
+                    result = Box::pin(exercise.run()) => Ok(result?),
+                    error = exercise.watch() => Err(Stop::Failed(error)),
+                }
+            };
+            let result = supervise(work, DRILL_TIMEOUT + settings.max_rto(drill) * 2, &mut abort).await;
+            // A node that has ended explains a failed step better than the error of that step.
+            let result = result.map_err(|stop| match (stop, exercise.ended_node()) {
+                (Stop::Failed(_), Some(ended)) => Stop::Failed(ended),
+                (stop, _) => stop,
+            });
+            measured = exercise.into_measurement();
+            result
+        }
+        Err(stop) => Err(stop),
+    };
+    match result {
+        Ok(()) => {}
+        Err(Stop::Failed(Error::Ended { name, status, log })) => {
+            measured.stop(Verdict::Failed, format!("node {name} ended unexpectedly with {status}"));
+            measured.log = Some(log);
+        }
+        Err(Stop::Failed(error)) => measured.stop(Verdict::Failed, error.to_string()),
+        Err(Stop::Aborted(why)) => measured.stop(Verdict::Aborted, why),
+        Err(Stop::Skipped(why)) => measured.stop(Verdict::Skipped, why),
+    }
+    measured.decide();
+    measured
+}
+
+/// Runs `work` until it ends, its time is up, or the run is aborted.
+async fn supervise<T>(
+    work: impl Future<Output = std::result::Result<T, Stop>>,
+    limit: Duration,
+    abort: impl Future<Output = String>,
+) -> std::result::Result<T, Stop> {
+    tokio::select! {
+        // Ctrl-C also ends the nodes, which is no failure.
+        biased;
+        why = abort => Err(Stop::Aborted(why)),
+        result = work => result,
+        () = tokio::time::sleep(limit) => {
+            Err(Error::Broken(format!("the drill did not end within {} s", limit.as_secs())).into())
+        }
+    }
+}
+
+/// The cluster of a drill, and the means to cause its fault. The fields are dropped in this order.
+struct Site {
+    cluster: Cluster,
+    disks: Vec<SmallDisk>,
+    tokens: Option<softhsm::Tokens>,
+    _directory: TempDir,
+}
+
+impl Site {
+    /// Starts three nodes. With `initialize`, they form a vault with KV v2 at `secret/`.
+    async fn start(
+        drill: Drill,
+        settings: &Settings<'_>,
+        initialize: bool,
+    ) -> std::result::Result<Self, Stop> {
+        let directory = tempfile::tempdir().map_err(Error::io("temporary directory"))?;
+        let builder = builder(settings);
+        let (mut disks, mut tokens) = (Vec::new(), None);
+        let cluster = match drill {
+            _ if !initialize => Box::pin(builder.start()).await?,
+            Drill::Partition => Box::pin(builder.with_net().ready()).await?,
+            Drill::DiskFull => {
+                for at in NODES {
+                    let disk = SmallDisk::mount(directory.path().join(at.to_string()));
+                    let why =
+                        |error| Stop::Skipped(format!("a small file system cannot be mounted: {error}"));
+                    disks.push(disk.map_err(why)?);
+                }
+                let data: Vec<_> = disks.iter().map(|disk| disk.path().join("data")).collect();
+                Box::pin(builder.configure(move |at, config| config.data = data[at].clone()).ready()).await?
+            }
+            Drill::HsmLoss => {
+                let missing = || Stop::Skipped("SoftHSM is not installed (package softhsm2)".to_owned());
+                let module = softhsm::module().ok_or_else(missing)?;
+                let tokens = tokens.insert(softhsm::Tokens::new(directory.path())?);
+                tokens.add("drill")?;
+                Box::pin(unsealed_by_hsm(builder, module, tokens)).await?
+            }
+            _ => Box::pin(builder.ready()).await?,
+        };
+        Ok(Self { cluster, disks, tokens, _directory: directory })
+    }
+}
+
+/// Returns the settings of the cluster.
+fn builder(settings: &Settings<'_>) -> Builder {
     let (storage, listener, lines) =
         (settings.storage_lines.clone(), settings.listener_lines.clone(), settings.lines.clone());
-    let builder = Builder::new(&settings.binary, 3).configure(move |_, config| {
+    Builder::new(&settings.binary, NODES.len()).configure(move |_, config| {
         config.storage_lines.extend(storage.iter().cloned());
         config.listener_lines.extend(listener.iter().cloned());
         config.lines.extend(lines.iter().cloned());
-    });
-    let skipped = |why: String| {
-        Ok(Measurement { drill: drill.to_string(), skipped: Some(why), ..Measurement::default() })
-    };
-    match drill {
-        Drill::Partition => Exercise::new(drill, Box::pin(builder.with_net().ready()).await?, progress),
-        Drill::DiskFull => {
-            let directory = tempfile::tempdir().map_err(Error::io("temporary directory"))?;
-            let mount = |at: usize| SmallDisk::mount(directory.path().join(at.to_string()));
-            let disks = match (0..3).map(mount).collect::<Result<Vec<_>>>() {
-                Ok(disks) => disks,
-                Err(error) => return skipped(format!("a small file system cannot be mounted: {error}")),
-            };
-            let data: Vec<_> = disks.iter().map(|disk| disk.path().join("data")).collect();
-            let builder = builder.configure(move |at, config| config.data = data[at].clone());
-            let cluster = Box::pin(builder.ready()).await?;
-            return Box::pin(Exercise::new(drill, cluster, progress).run(&disks)).await;
-        }
-        Drill::HsmLoss => {
-            let Some(module) = softhsm::module() else {
-                return skipped("SoftHSM is not installed (package softhsm2)".to_owned());
-            };
-            let directory = tempfile::tempdir().map_err(Error::io("temporary directory"))?;
-            let tokens = softhsm::Tokens::new(directory.path())?;
-            tokens.add("drill")?;
-            let cluster = Box::pin(unsealed_by_hsm(builder, module, &tokens)).await?;
-            return Box::pin(Exercise::new(drill, cluster, progress).lose_hsm(&tokens)).await;
-        }
-        _ => Exercise::new(drill, Box::pin(builder.ready()).await?, progress),
-    }
-    .run(&[])
-    .await
+        config.environment.push((DRILL_NODE.to_owned(), "1".to_owned()));
+    })
 }
 
 /// Starts a cluster that uses a SoftHSM token for auto-unseal.
-async fn unsealed_by_hsm(
-    builder: Builder,
-    module: &std::path::Path,
-    tokens: &softhsm::Tokens,
-) -> Result<Cluster> {
+async fn unsealed_by_hsm(builder: Builder, module: &Path, tokens: &softhsm::Tokens) -> Result<Cluster> {
     let seal = format!(
         "seal \"pkcs11\" {{\n  lib = {module:?}\n  token_label = \"drill\"\n  pin = \"{}\"\n  key_label = \"drill\"\n  \
          generate_key = true\n}}",
@@ -208,19 +322,180 @@ async fn unsealed_by_hsm(
     Ok(cluster)
 }
 
-/// A cluster under load.
+/// A drill in progress. It keeps what was measured so far, also if a step fails.
 struct Exercise<'a> {
     drill: Drill,
-    cluster: Cluster,
+    site: &'a Site,
+    backup: Option<&'a Backup<'a>>,
+    /// It has no writers on the copy of a real vault, for which the drill has no token.
     load: Load,
-    progress: &'a mut dyn FnMut(&str),
+    /// When the writers were told to stop.
+    load_stopped: Cell<Option<Duration>>,
+    measured: RefCell<Measurement>,
+    progress: RefCell<&'a mut dyn FnMut(&str)>,
 }
 
 impl<'a> Exercise<'a> {
-    fn new(drill: Drill, cluster: Cluster, progress: &'a mut dyn FnMut(&str)) -> Self {
-        let clients: Vec<Client> = cluster.nodes().iter().map(Node::client).collect();
-        let load = Load::start_with_failover(&clients, WRITERS, PAUSE);
-        Self { drill, cluster, load, progress }
+    fn new(
+        drill: Drill,
+        site: &'a Site,
+        backup: Option<&'a Backup<'a>>,
+        measured: Measurement,
+        progress: &'a mut dyn FnMut(&str),
+    ) -> Self {
+        let clients: Vec<Client> = site.cluster.nodes().iter().map(Node::client).collect();
+        let load = Load::start_with_failover(&clients, if backup.is_some() { 0 } else { WRITERS }, PAUSE);
+        let (measured, progress) = (RefCell::new(measured), RefCell::new(progress));
+        Self { drill, site, backup, load, load_stopped: Cell::new(None), measured, progress }
+    }
+
+    fn report(&self, step: &str) {
+        self.progress.borrow_mut()(step);
+    }
+
+    async fn run(&self) -> Result<()> {
+        if let Some(backup) = self.backup {
+            return self.restore_backup(backup).await;
+        }
+        let cluster = &self.site.cluster;
+        self.report("writing");
+        self.wait_for_writes().await?;
+        // A restore loses the writes after its snapshot.
+        let mut saved = None;
+        if self.drill == Drill::Restore {
+            saved = Some(self.load.history());
+            self.command(&["save", &self.test_snapshot()], "").await?;
+        }
+        let leader = cluster.leader().await?;
+        self.report("the fault is active");
+        let fault = self.load.elapsed();
+        self.measured.borrow_mut().fault_ms = Some(millis(fault));
+        self.cause_fault(leader).await?;
+        self.report("waiting until all nodes work");
+        self.wait_for_health().await?;
+        cluster.wait_for_voters(NODES.len(), WAIT_TIMEOUT).await?;
+        self.measured.borrow_mut().recovered_ms = Some(millis(self.load.elapsed() - fault));
+        self.wait_for_writes().await?;
+        let history = self.stop_load().await?;
+        self.report("reading all writes back");
+        let lost = saved.unwrap_or(history).lost(cluster, &NODES).await?;
+        self.measured.borrow_mut().lost_writes = Some(lost);
+        Ok(())
+    }
+
+    /// Causes the fault of the drill, and then does what an operator would do.
+    async fn cause_fault(&self, leader: usize) -> Result<()> {
+        let Site { cluster, disks, .. } = self.site;
+        let others: Vec<usize> = NODES.into_iter().filter(|at| *at != leader).collect();
+        let new_leader = async || cluster.leader_among(&others, WAIT_TIMEOUT).await.map(drop);
+        let standby = cluster.at(others[0]);
+        match self.drill {
+            Drill::LeaderKill => {
+                cluster.at(leader).kill();
+                new_leader().await?;
+                cluster.start_and_unseal(leader).await
+            }
+            Drill::LeaderTransfer => {
+                cluster.at(leader).call("PUT", "sys/step-down", None).await?.ok()?;
+                new_leader().await
+            }
+            Drill::NodeLoss => {
+                standby.kill();
+                standby.wipe()?;
+                standby.start().await?;
+                cluster.unseal_until_joined(standby).await
+            }
+            Drill::Partition => {
+                let before = self.load.last_write(false);
+                cluster.net().isolate(leader);
+                new_leader().await?;
+                // Each node has a writer, so one of them waits for the isolated node.
+                wait::until_now("a request to fail", WAIT_TIMEOUT, || {
+                    if self.load.last_write(false) > before { Ok(()) } else { Err("none failed".to_owned()) }
+                })
+                .await?;
+                cluster.net().heal();
+                Ok(())
+            }
+            Drill::DiskFull => {
+                disks[leader].leave_mib(20)?;
+                new_leader().await?;
+                disks[leader].clear()
+            }
+            Drill::HsmLoss => self.restart_without_hsm(standby).await,
+            Drill::Restore => {
+                cluster.kill_together(&NODES)?;
+                cluster.nodes().iter().try_for_each(Node::wipe)?;
+                for node in cluster.nodes() {
+                    node.start().await?;
+                }
+                self.restore(&self.test_snapshot(), cluster.shares()).await
+            }
+        }
+    }
+
+    /// Makes the HSM unavailable, restarts a standby, and makes the HSM available again.
+    async fn restart_without_hsm(&self, standby: &Node) -> Result<()> {
+        let store = self.site.tokens.as_ref().expect("the site of this drill has an HSM").store();
+        let away = store.with_extension("away");
+        std::fs::rename(&store, &away).map_err(Error::io("making the HSM unavailable"))?;
+        standby.kill();
+        standby.start().await?;
+        self.wait_for_writes().await?;
+        std::fs::rename(&away, &store).map_err(Error::io("making the HSM available"))
+    }
+
+    /// Decrypts all data of the operator's snapshot, and restores it on the empty nodes.
+    async fn restore_backup(&self, backup: &Backup<'_>) -> Result<()> {
+        self.report("decrypting the snapshot");
+        let file = &backup.snapshot.file;
+        let keys = Zeroizing::new(backup.keys.join("\n"));
+        let facts = self.command(&["verify", "-deep", "-format=json", file, "-"], &keys).await?;
+        let facts: Value = serde_json::from_str(&facts).unwrap_or_default();
+        if let Some(snapshot) = &mut self.measured.borrow_mut().snapshot {
+            snapshot.secret_versions = facts["secret_versions"].as_u64();
+        }
+        let begun = Instant::now();
+        self.restore(file, backup.keys).await?;
+        // A node is active only after it has committed a log entry.
+        self.site.cluster.leader().await?;
+        self.measured.borrow_mut().without_writes_ms = Some(millis(begun.elapsed()));
+        self.wait_for_health().await?;
+        self.measured.borrow_mut().recovered_ms = Some(millis(begun.elapsed()));
+        Ok(())
+    }
+
+    /// Restores a snapshot on the first of the empty nodes, and lets the others join.
+    async fn restore(&self, file: &str, keys: &[String]) -> Result<()> {
+        self.report("restoring the snapshot");
+        self.command(&["restore", file], "").await?;
+        for node in self.site.cluster.nodes() {
+            node.unseal(keys).await?;
+        }
+        Ok(())
+    }
+
+    fn test_snapshot(&self) -> String {
+        self.site.cluster.directory().join("drill.snap").display().to_string()
+    }
+
+    /// Runs a subcommand of `operator raft snapshot` for the first node, and returns its output.
+    async fn command(&self, args: &[&str], input: &str) -> Result<String> {
+        // The drill has its own time limit.
+        let cli = self.site.cluster.cli(0).time_limit(Duration::MAX);
+        let output =
+            cli.run_with(&[&["operator", "raft", "snapshot"], args].concat(), input.as_bytes()).await?;
+        match output.code {
+            0 => Ok(output.stdout),
+            _ => Err(Error::Broken(format!("`snapshot {}` failed: {}", args[0], output.stderr.trim()))),
+        }
+    }
+
+    async fn wait_for_health(&self) -> Result<()> {
+        for node in self.site.cluster.nodes() {
+            node.wait_for_health(&[200, 429], WAIT_TIMEOUT).await?;
+        }
+        Ok(())
     }
 
     /// Waits for more acknowledged writes.
@@ -233,173 +508,56 @@ impl<'a> Exercise<'a> {
         .await
     }
 
-    async fn run(self, disks: &[SmallDisk]) -> Result<Measurement> {
-        (self.progress)("writing");
-        self.wait_for_writes().await?;
-        let cluster = &self.cluster;
-        let leader = cluster.leader().await?;
-        let others = cluster.others(leader);
-        (self.progress)("the fault is active");
-        let fault = self.load.elapsed();
-        match self.drill {
-            Drill::LeaderKill => {
-                cluster.at(leader).kill();
-                cluster.leader_among(&others, WAIT_TIMEOUT).await?;
-                cluster.start_and_unseal(leader).await?;
-            }
-            Drill::LeaderTransfer => {
-                cluster.at(leader).call("PUT", "sys/step-down", None).await?.ok()?;
-                cluster.leader_among(&others, WAIT_TIMEOUT).await?;
-            }
-            Drill::NodeLoss => {
-                let lost = cluster.at(others[0]);
-                lost.kill();
-                lost.wipe()?;
-                lost.start().await?;
-                cluster.unseal_until_joined(lost).await?;
-            }
-            Drill::Partition => {
-                cluster.net().isolate(leader);
-                cluster.leader_among(&others, WAIT_TIMEOUT).await?;
-                tokio::time::sleep(PARTITION).await;
-                cluster.net().heal();
-            }
-            Drill::DiskFull => {
-                disks[leader].leave_mib(20)?;
-                cluster.leader_among(&others, WAIT_TIMEOUT).await?;
-                disks[leader].clear()?;
-            }
-            Drill::Restore => return self.restore().await,
-            Drill::HsmLoss => unreachable!("lose_hsm runs this drill"),
-        }
-        self.finish(fault).await
+    /// Stops the writers, waits for their last responses, and returns all writes.
+    async fn stop_load(&self) -> Result<History> {
+        self.load_stopped.set(Some(self.load.elapsed()));
+        self.load.request_stop();
+        wait::until_now("the last responses", WAIT_TIMEOUT, || {
+            if self.load.is_finished() { Ok(self.load.history()) } else { Err("a writer waits".to_owned()) }
+        })
+        .await
     }
 
-    /// Makes the HSM unavailable, restarts a standby, and makes the HSM available again.
-    async fn lose_hsm(self, tokens: &softhsm::Tokens) -> Result<Measurement> {
-        (self.progress)("writing");
-        self.wait_for_writes().await?;
-        (self.progress)("the HSM is not available");
-        let fault = self.load.elapsed();
-        let away = tokens.store().with_extension("away");
-        std::fs::rename(tokens.store(), &away).map_err(Error::io("making the HSM unavailable"))?;
-        let standby = self.cluster.at(self.cluster.others(self.cluster.leader().await?)[0]);
-        standby.kill();
-        standby.start().await?;
-        self.wait_for_writes().await?;
-        std::fs::rename(&away, tokens.store()).map_err(Error::io("making the HSM available"))?;
-        self.finish(fault).await
+    /// Returns the error of a node that has ended, although the drill did not kill it.
+    fn ended_node(&self) -> Option<Error> {
+        let mut errors = self.site.cluster.nodes().iter().filter_map(|node| node.check_running().err());
+        errors.find(|error| matches!(error, Error::Ended { .. }))
     }
 
-    /// Waits until all nodes work, and evaluates the writes.
-    async fn finish(self, fault: Duration) -> Result<Measurement> {
-        (self.progress)("waiting until all nodes work");
-        let nodes: Vec<usize> = (0..self.cluster.nodes().len()).collect();
-        for at in &nodes {
-            self.cluster.at(*at).wait_for_health(&[200, 429], WAIT_TIMEOUT).await?;
+    /// Returns as soon as it is useless to wait: a node has ended, or writes do not resume.
+    async fn watch(&self) -> Error {
+        let patience = Duration::from_millis(self.measured.borrow().max_without_writes_ms.into()) + OVERTIME;
+        loop {
+            if let Some(ended) = self.ended_node() {
+                return ended;
+            }
+            let writes = self.backup.is_none() && self.load_stopped.get().is_none();
+            let last = self.load.last_write(true).unwrap_or_default();
+            if writes && self.load.elapsed().saturating_sub(last) > patience {
+                return Error::Broken("writes did not resume, so the drill was stopped".to_owned());
+            }
+            tokio::time::sleep(WATCH_INTERVAL).await;
         }
-        self.cluster.wait_for_voters(nodes.len(), WAIT_TIMEOUT).await?;
-        let recovered = self.load.elapsed() - fault;
-        self.wait_for_writes().await?;
-        let history = self.load.stop().await;
-        (self.progress)("reading all writes back");
-        let lost_writes = history.lost(&self.cluster, &nodes).await?;
-        Ok(measurement(self.drill, &history, fault, recovered, lost_writes))
     }
 
-    /// Saves a snapshot, deletes the data of all nodes, and restores it.
-    async fn restore(self) -> Result<Measurement> {
-        let history = self.load.stop().await;
-        let file = self.cluster.directory().join("drill.snap").display().to_string();
-        let save = self.cluster.cli(0).run(&["operator", "raft", "snapshot", "save", &file]).await?;
-        let succeeded = |output: crate::Output| match output.code {
-            0 => Ok(()),
-            _ => Err(Error::Broken(output.stderr)),
-        };
-        succeeded(save)?;
-        let begun = std::time::Instant::now();
-        let nodes: Vec<usize> = (0..self.cluster.nodes().len()).collect();
-        self.cluster.kill_together(&nodes)?;
-        for node in self.cluster.nodes() {
-            node.wipe()?;
+    fn into_measurement(self) -> Measurement {
+        let mut measured = self.measured.into_inner();
+        if self.backup.is_none() {
+            let samples = self.load.history().samples.into_iter();
+            measured.samples = samples
+                .map(|s| {
+                    (millis(s.ended_at), precise_millis(s.took), s.outcome == WriteOutcome::Acknowledged)
+                })
+                .collect();
+            measured.evaluate_samples(millis(self.load_stopped.get().unwrap_or(self.load.elapsed())));
         }
-        for node in self.cluster.nodes() {
-            node.start().await?;
-        }
-        (self.progress)("restoring the snapshot");
-        succeeded(self.cluster.cli(0).run(&["operator", "raft", "snapshot", "restore", &file]).await?)?;
-        for node in self.cluster.nodes() {
-            node.unseal(self.cluster.shares()).await?;
-        }
-        self.cluster.wait_writable(0, WAIT_TIMEOUT).await?;
-        let without_writes = begun.elapsed();
-        self.cluster.wait_for_voters(nodes.len(), JOIN_TIMEOUT).await?;
-        let recovered = begun.elapsed();
-        (self.progress)("reading all writes back");
-        let lost_writes = history.lost(&self.cluster, &nodes).await?;
-        let end = history.samples.last().map_or(Duration::ZERO, |sample| sample.ended_at);
-        let measured = measurement(self.drill, &history, end, recovered, lost_writes);
-        Ok(Measurement { without_writes_ms: millis(without_writes), ..measured })
+        measured
     }
-}
-
-fn measurement(
-    drill: Drill,
-    history: &History,
-    fault: Duration,
-    recovered: Duration,
-    lost_writes: usize,
-) -> Measurement {
-    let acknowledged = |sample: &&crate::load::Sample| sample.outcome == WriteOutcome::Acknowledged;
-    let mut times: Vec<Duration> = history.samples.iter().filter(acknowledged).map(|s| s.ended_at).collect();
-    times.sort_unstable();
-    let gaps = times.windows(2).filter(|pair| pair[1] >= fault).map(|pair| pair[1] - pair[0]);
-    let samples = history.samples.iter();
-    Measurement {
-        drill: drill.to_string(),
-        skipped: None,
-        without_writes_ms: millis(gaps.max().unwrap_or_default()),
-        lost_writes,
-        acknowledged: times.len(),
-        errors: history.samples.len() - times.len(),
-        recovered_ms: millis(recovered),
-        fault_ms: millis(fault),
-        samples: samples
-            .map(|s| (millis(s.ended_at), precise_millis(s.took), s.outcome == WriteOutcome::Acknowledged))
-            .collect(),
-    }
-}
-
-fn millis(time: Duration) -> u32 {
-    u32::try_from(time.as_millis()).unwrap_or(u32::MAX)
-}
-
-/// Converts a duration to milliseconds with two decimal places.
-pub fn precise_millis(time: Duration) -> f64 {
-    (time.as_secs_f64() * 100_000.0).round() / 100.0
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::load::Sample;
-
-    #[test]
-    fn the_longest_gap_after_the_fault_counts() {
-        let sample = |at: u64, outcome: WriteOutcome| Sample {
-            ended_at: Duration::from_millis(at),
-            took: Duration::from_millis(3),
-            outcome,
-        };
-        let ok = [10, 900, 910, 1_500, 1_510].map(|at| sample(at, WriteOutcome::Acknowledged));
-        let failed = [1_000, 1_400].map(|at| sample(at, WriteOutcome::Unknown));
-        let mut history = History::default();
-        history.samples.extend(ok.into_iter().chain(failed));
-        let measured =
-            measurement(Drill::LeaderKill, &history, Duration::from_millis(950), Duration::from_secs(4), 0);
-        assert_eq!((measured.without_writes_ms, measured.errors, measured.acknowledged), (590, 2, 5));
-        assert_eq!((measured.recovered_ms, measured.samples[0]), (4_000, (10, 3.0, true)));
-    }
 
     #[test]
     fn drills_are_found_by_name() {

@@ -11,6 +11,7 @@
 //! - **Checks:** [`Load`] verifies that no acknowledged write is lost, [`linearizability`] that a
 //!   history is linearizable, [`scan`] and [`memory`] that no secret is on disk or in memory.
 //! - **Drills:** [`drill`] measures the effect of one fault, for `keystead operator drill`.
+//!   [`drill_result`] compares it with the limits.
 //! - **Substitutes:** [`MockServer`] is a scripted HTTPS server, [`softhsm`] an HSM.
 
 pub mod cli;
@@ -20,6 +21,7 @@ pub mod config;
 #[cfg(feature = "linearizability")]
 pub mod crash_images;
 pub mod drill;
+pub mod drill_result;
 pub mod error;
 pub mod faults;
 #[cfg(feature = "linearizability")]

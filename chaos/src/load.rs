@@ -202,14 +202,36 @@ impl Load {
         self.history.lock().unwrap_or_else(PoisonError::into_inner).count(WriteOutcome::Acknowledged)
     }
 
+    /// Returns the writes so far.
+    pub fn history(&self) -> History {
+        self.history.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Returns when the last write that was acknowledged, or that failed, has ended.
+    pub fn last_write(&self, acknowledged: bool) -> Option<Duration> {
+        let history = self.history.lock().unwrap_or_else(PoisonError::into_inner);
+        let wanted = |sample: &&Sample| (sample.outcome == WriteOutcome::Acknowledged) == acknowledged;
+        history.samples.iter().rfind(wanted).map(|sample| sample.ended_at)
+    }
+
+    /// Tells the writers to start no more writes.
+    pub fn request_stop(&self) {
+        self.stop.store(true, Ordering::Release);
+    }
+
+    /// Returns whether all writers have ended.
+    pub fn is_finished(&self) -> bool {
+        self.tasks.iter().all(JoinHandle::is_finished)
+    }
+
     /// Stops the writers, waits for their last responses, and returns all writes.
     pub async fn stop(mut self) -> History {
-        self.stop.store(true, Ordering::Release);
+        self.request_stop();
         for task in self.tasks.drain(..) {
             // A writer that panicked has nothing more to report.
             drop(task.await);
         }
-        self.history.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.history()
     }
 }
 

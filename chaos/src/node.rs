@@ -317,10 +317,14 @@ impl Node {
             }
         }
         wait::until(&format!("{} to be unsealed", self.name()), UNSEAL_TIMEOUT, || async {
+            // A process that has ended stays sealed, so stop waiting.
+            if let Err(ended @ Error::Ended { .. }) = self.check_running() {
+                return Ok(Err(ended));
+            }
             let status = self.seal_status().await.map_err(|error| error.to_string())?;
-            if status["sealed"] == false { Ok(()) } else { Err(status.to_string()) }
+            if status["sealed"] == false { Ok(Ok(())) } else { Err(status.to_string()) }
         })
-        .await
+        .await?
     }
 
     /// Waits until `sys/health` responds with one of the HTTP `statuses`, and returns that status.

@@ -68,12 +68,21 @@ pub struct AllowedDevices {
     pub kinds: Vec<DeviceKind>,
     /// The socket of the local syslog daemon.
     pub syslog: PathBuf,
+    /// Whether all devices discard their entries. The copy of a vault in a drill must not write to
+    /// the devices of the real one.
+    pub discard: bool,
 }
 
 impl Default for AllowedDevices {
     fn default() -> Self {
         let kinds = DeviceKind::DEFAULT.to_vec();
-        Self { directory: None, forbidden_directory: None, kinds, syslog: PathBuf::from("/dev/log") }
+        Self {
+            directory: None,
+            forbidden_directory: None,
+            kinds,
+            syslog: PathBuf::from("/dev/log"),
+            discard: false,
+        }
     }
 }
 

@@ -40,6 +40,7 @@ impl Sink {
     pub fn open(config: &DeviceConfig, allowed: &AllowedDevices) -> Result<Self, String> {
         let option = |name: &str| config.option(name);
         match config.kind {
+            _ if allowed.discard => Ok(Self::Discard),
             DeviceKind::File => match config.file_path() {
                 "stdout" => Ok(Self::Stdout),
                 "discard" => Ok(Self::Discard),

@@ -103,6 +103,7 @@ async fn case_10_audit_devices_receive_no_secrets() {
         forbidden_directory: None,
         kinds: vec![DeviceKind::File, DeviceKind::Syslog, DeviceKind::Socket],
         syslog: place("syslog"),
+        discard: false,
     };
     let (node, _standby) = cluster_allowing(&allowed);
     for (name, kind, options) in &devices {

@@ -33,6 +33,8 @@ pub struct Settings {
     pub node_id: String,
     /// What audit devices may do on this node.
     pub audit: AllowedDevices,
+    /// Whether this is a temporary node of `operator drill`, which may hold a copy of a real vault.
+    pub in_drill: bool,
     /// What key holders may do without a token.
     pub unauthenticated_access: UnauthenticatedAccess,
     /// The response of `sys/config/state/sanitized`: the configuration without secrets.
@@ -51,6 +53,7 @@ impl Default for Settings {
             log_engine: LogEngineName::default(),
             node_id: String::new(),
             audit: AllowedDevices::default(),
+            in_drill: false,
             unauthenticated_access: UnauthenticatedAccess::default(),
             sanitized: serde_json::Map::new(),
         }

@@ -418,6 +418,10 @@ impl Core {
     /// # Errors
     /// If the node is sealed or a record cannot be read.
     pub fn snapshot_schedules(&self) -> Result<Vec<(String, Schedule, ScheduleStatus)>, ApiError> {
+        // The snapshots of a copy would replace the backups of the real vault.
+        if self.settings.in_drill {
+            return Ok(Vec::new());
+        }
         let (unsealed, replica) = self.open()?;
         let mut txn = Transaction::new(unsealed.barrier.clone(), replica.state(), replica.cluster_time_ms());
         let mut all = Vec::new();
@@ -464,6 +468,17 @@ mod tests {
 
     fn local() -> Value {
         json!({ "storage_type": "local", "interval": "1h", "path_prefix": "/var/backups" })
+    }
+
+    #[tokio::test]
+    async fn a_node_of_a_drill_runs_no_schedule() {
+        for in_drill in [false, true] {
+            let settings = crate::core::Settings { in_drill, ..Default::default() };
+            let (node, _standby) = crate::core::test_replica::cluster_with(&settings);
+            let schedule = json!({ "storage_type": "aws-s3", "interval": 60, "aws_s3_bucket": "b" });
+            node.write("sys/storage/raft/snapshot-auto/config/daily", &schedule.to_string()).await.unwrap();
+            assert_eq!(node.core.snapshot_schedules().unwrap().is_empty(), in_drill);
+        }
     }
 
     #[test]

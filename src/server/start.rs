@@ -77,6 +77,19 @@ impl DevSettings {
     }
 }
 
+/// Returns whether `operator drill` has started this process. It then ends when the drill is killed.
+fn prepare_drill_node() -> std::io::Result<bool> {
+    let variable = keystead_chaos::drill::DRILL_NODE;
+    if std::env::var_os(variable).is_none() {
+        return Ok(false);
+    }
+    tracing::warn!(
+        "{variable} is set: this node discards audit entries, takes no scheduled snapshots, and ignores sys/config/allow-list"
+    );
+    rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL))?;
+    Ok(true)
+}
+
 /// A started server: the node, the request pipeline and the listeners.
 pub struct Server {
     /// Replication, keys and seal state of this node.
@@ -133,10 +146,12 @@ impl Server {
         let built = seal::create_auto_seals(&config.seals, Some(dir.path()), &seal::current_program());
         let seals = Seals::new(built, disabled.collect());
         let data = std::path::absolute(dir.path())?;
+        let in_drill = prepare_drill_node()?;
         let audit = AllowedDevices {
             directory: Some(config.audit_directory.clone().unwrap_or_else(|| data.join("audit"))),
             forbidden_directory: config.audit_directory.is_none().then_some(data),
             kinds: config.audit_kinds.clone(),
+            discard: in_drill,
             ..AllowedDevices::default()
         };
         let audit_name = node_id.clone();
@@ -168,6 +183,7 @@ impl Server {
             log_engine,
             node_id: audit_name,
             audit,
+            in_drill,
             unauthenticated_access: config.unauthenticated_access,
             sanitized: sanitized_config::document(config, &api_addr, &cluster_addr),
             ..Settings::default()

@@ -200,9 +200,12 @@ pub const COMMANDS: &[Command] = &[
         name: "operator drill",
         synopsis: "Rehearses a failover and measures it",
         arguments: "[options] DRILL...",
-        about: "Starts a temporary cluster of three nodes on this machine, writes to it, causes a fault, and measures \
-                the time without writes (RTO) and the lost writes (RPO, must be 0). Running clusters are not affected. \
-                The results are printed, and written as JSON and as an HTML page.\n\n\
+        about: "Starts a temporary cluster of three nodes on this machine, writes to it, and causes a fault. Running \
+                clusters are not affected. A drill fails if writes stop for too long (RTO), if a request takes too \
+                long, or if an acknowledged write is lost. With -snapshot, the drill restore uses your backup and your \
+                keys, and reports the age of the backup (RPO).\n\n\
+                The results are printed, and written as JSON and as an HTML page. The exit code is 0 if all drills \
+                passed, 2 if one failed, and 1 if one could not run or was aborted.\n\n\
                 Drills:\n\n\
                 \x20   leader-kill       the leader is killed\n\
                 \x20   leader-transfer   the leader hands over to another node\n\
