@@ -155,7 +155,8 @@ pub(super) const ROUTES: &[Route] = &[
         &[Update],
         Access::Token,
         Action::Write(|call, txn| {
-            TokenRole::change(role_name(call)?, &call.request.data, txn).map(|()| ResponseBody::NoContent)
+            let warnings = TokenRole::change(role_name(call)?, &call.request.data, txn)?;
+            Ok(ResponseBody::NoContent.with_warnings(warnings))
         }),
     )
     .fields(&[
@@ -316,7 +317,7 @@ fn renew(call: &Call<'_>, subject: Subject, txn: &mut Transaction) -> Result<Res
     let now_ms = txn.now_ms();
     let (terms, limits) = core.renewal(&record, request, unsealed, txn)?;
     let ttl_s = renewed_ttl(&terms, increment_s, limits, now_ms, &mut warnings)?;
-    let end = match record.explicit_max_ttl_s {
+    let end = match terms.explicit_max_ttl_s {
         0 => u64::MAX,
         max_s => record.created_ms.saturating_add(max_s.saturating_mul(1_000)),
     };
@@ -324,6 +325,7 @@ fn renew(call: &Call<'_>, subject: Subject, txn: &mut Transaction) -> Result<Res
         renewed_ms: Some(now_ms),
         expires_ms: Some(end.min(now_ms.saturating_add(ttl_s.saturating_mul(1_000)))),
         creation_ttl_s: record.creation_ttl_s,
+        explicit_max_ttl_s: record.explicit_max_ttl_s,
         ..terms
     };
     let hash = subject.hash(unsealed)?;
@@ -358,7 +360,8 @@ fn revoke_with_children(
 fn revoke_without_children(call: &Call<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
     txn.mark_delete();
     let subject = sent(call.request)?;
-    let record = subject.record(call.unsealed, txn)?;
+    // The children of an invalid token are invalid, too. As orphans they would be valid again.
+    let record = subject.valid_record(call, txn)?;
     let record = record.ok_or_else(|| ApiError::invalid("token to revoke not found"))?;
     revoke_orphan(txn, revocable(&subject, &record, call.unsealed)?, &record)?;
     Ok(ResponseBody::NoContent)
@@ -416,7 +419,11 @@ fn create(call: &Call<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiErr
                 .to_owned(),
         );
     }
-    let auth = issued.auth();
+    let mut auth = issued.auth();
+    // As in Vault, empty metadata of the request is an empty object, not null.
+    if call.fields().value("meta").is_some() {
+        auth.metadata.get_or_insert_default();
+    }
     Ok(ResponseBody::Logical(Logical { auth: Some(Box::new(auth)), warnings, ..Logical::default() }))
 }
 
@@ -441,7 +448,16 @@ impl Core {
             // As in Vault, a renewal without an increment repeats the last one.
             let since_ms = record.renewed_ms.unwrap_or(record.created_ms);
             let last_ttl_s = record.expires_ms.map_or(0, |end_ms| end_ms.saturating_sub(since_ms) / 1_000);
-            let terms = TokenRecord { creation_ttl_s: last_ttl_s, ..record.clone() };
+            let mut terms = TokenRecord { creation_ttl_s: last_ttl_s, ..record.clone() };
+            if !record.role.is_empty() {
+                let name = &record.role;
+                let role = TokenRole::load(name, txn)?.ok_or_else(|| {
+                    ApiError::Refused(format!(
+                        "failed to renew entry: original token role \"{name}\" could not be found, not renewing"
+                    ))
+                })?;
+                terms = role.renewed(&terms);
+            }
             return Ok((terms, self.token_limits(unsealed, txn)?));
         };
         let table = self.mounts.table(&unsealed.barrier, txn)?;

@@ -20,6 +20,15 @@ pub fn matches_cidrs(ranges: &[String], client_address: &str) -> bool {
     ranges.iter().any(|range| IpRange::parse(range).is_ok_and(|range| range.contains(ip)))
 }
 
+/// Removes the mask from each range that is a single address, as Vault does in `token_bound_cidrs`.
+pub fn without_host_masks(ranges: &[String]) -> Vec<String> {
+    let without_mask = |range: &String| {
+        let mask = if range.contains(':') { "/128" } else { "/32" };
+        range.strip_suffix(mask).unwrap_or(range).to_owned()
+    };
+    ranges.iter().map(without_mask).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

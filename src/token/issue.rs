@@ -1,6 +1,6 @@
 //! Creates and renews tokens.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::{TokenHash, TokenRecord, TokenType, batch, path_of, random_base62, random_token, token_hash};
 use crate::{
@@ -113,18 +113,15 @@ pub struct NewToken {
 /// Returns policy names as they are stored: in lower case, sorted, without duplicates.
 /// `root` replaces all others. `with_default` adds the policy `default`.
 pub fn normalize_policies(policies: &[String], with_default: bool) -> Vec<String> {
-    let mut all: Vec<String> = policies
-        .iter()
-        .map(|name| name.trim().to_lowercase())
-        .filter(|name| !name.is_empty())
-        .chain(with_default.then(|| "default".to_owned()))
-        .collect();
-    if all.iter().any(|name| name == "root") {
-        return vec!["root".to_owned()];
-    }
-    all.sort_unstable();
-    all.dedup();
-    all
+    let default = with_default.then(|| "default".to_owned());
+    let all = normalize_names(policies.iter().chain(&default));
+    if all.iter().any(|name| name == "root") { vec!["root".to_owned()] } else { all }
+}
+
+/// Returns names in lower case, sorted, without duplicates and without empty names.
+pub(super) fn normalize_names<'a>(names: impl IntoIterator<Item = &'a String>) -> Vec<String> {
+    let names = names.into_iter().map(|name| name.trim().to_lowercase());
+    names.filter(|name| !name.is_empty()).collect::<BTreeSet<_>>().into_iter().collect()
 }
 
 /// Creates a token with the requested properties.
@@ -158,6 +155,11 @@ pub fn issue(
         return Err(ApiError::invalid("only a root token can have an unlimited TTL"));
     }
     let batch = request.token_type == TokenType::Batch;
+    if batch && request.num_uses > 0 {
+        return Err(ApiError::invalid(
+            "batch tokens cannot have a limited use count: set token_type=service, or remove token_num_uses",
+        ));
+    }
     let expires_ms = (ttl_s > 0).then(|| now_ms.saturating_add(ttl_s.saturating_mul(1_000)));
     let mut record = TokenRecord {
         token_type: request.token_type,
@@ -338,6 +340,9 @@ pub(crate) fn renewed_ttl(
     };
     if record.explicit_max_ttl_s > 0 {
         let left_s = record.explicit_max_ttl_s.saturating_sub(age_s);
+        if left_s == 0 {
+            return Err(ApiError::invalid("past the max TTL, cannot renew"));
+        }
         ttl_s = limit_duration("TTL", ttl_s, left_s, warnings);
     }
     Ok(ttl_s)

@@ -3,11 +3,16 @@
 use bincode::{Decode, Encode};
 use serde_json::{Map, Value, json};
 
-use super::issue::normalize_policies;
+use super::{
+    TokenRecord,
+    issue::{normalize_names, normalize_policies},
+};
 use crate::{
     barrier::MountId,
     config::IpRange,
-    logical::{codec, error::ApiError, fields::Fields, glob::glob_matches},
+    logical::{
+        client_address::without_host_masks, codec, error::ApiError, fields::Fields, glob::glob_matches,
+    },
     state::transaction::{Transaction, kind},
 };
 
@@ -32,11 +37,11 @@ pub struct TokenRole {
     pub token_type: String,
     pub no_default_policy: bool,
     pub num_uses: u64,
-    /// Deprecated field names that were used to set this role.
-    /// Responses also show the fields with them.
-    pub old_names: Vec<String>,
+    /// Names of fields that responses show only if they were used to set this role.
+    pub used_names: Vec<String>,
 }
 
+const ENTITY_ALIASES: &str = "allowed_entity_aliases";
 /// The valid values of `token_type`.
 const TYPES: [&str; 4] = ["default-service", "default-batch", "service", "batch"];
 
@@ -50,21 +55,10 @@ pub(crate) fn check_cidrs(ranges: &[String]) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Removes the mask of a range that is a single address, as Vault does.
-fn without_host_mask(range: &str) -> String {
-    let host = if range.contains(':') { "/128" } else { "/32" };
-    range.strip_suffix(host).unwrap_or(range).to_owned()
-}
-
 /// Formats a list as Go does: `["default" "dev"]`.
 fn go_list(names: &[String]) -> String {
     let quoted: Vec<_> = names.iter().map(|name| format!("{name:?}")).collect();
     format!("[{}]", quoted.join(" "))
-}
-
-/// Returns the list, or `None` if it is empty.
-fn some(names: &[String]) -> Option<&[String]> {
-    (!names.is_empty()).then_some(names)
 }
 
 impl TokenRole {
@@ -75,26 +69,17 @@ impl TokenRole {
     }
 
     /// Creates or updates the token role with this name. Fields missing in `data` stay the same.
-    pub fn change(name: &str, data: &Map<String, Value>, txn: &mut Transaction) -> Result<(), ApiError> {
+    ///
+    /// Returns warnings for the client.
+    pub fn change(
+        name: &str,
+        data: &Map<String, Value>,
+        txn: &mut Transaction,
+    ) -> Result<Vec<String>, ApiError> {
         let fields = Fields(data);
         let mut role = Self::load(name, txn)?.unwrap_or_default();
-        for (field, list) in [
-            ("allowed_policies", &mut role.allowed_policies),
-            ("disallowed_policies", &mut role.disallowed_policies),
-        ] {
-            if let Some(names) = fields.texts(field)? {
-                *list = normalize_policies(&names, false);
-            }
-        }
-        for (field, list) in [
-            ("allowed_policies_glob", &mut role.allowed_policies_glob),
-            ("disallowed_policies_glob", &mut role.disallowed_policies_glob),
-            ("allowed_entity_aliases", &mut role.allowed_entity_aliases),
-        ] {
-            if let Some(names) = fields.texts(field)? {
-                *list = names.iter().map(|name| name.trim().to_lowercase()).collect();
-            }
-        }
+        role.change_lists(&fields)?;
+        let warnings = role.change_renamed_fields(&fields)?;
         if let Some(orphan) = fields.flag("orphan")? {
             role.orphan = orphan;
         }
@@ -114,32 +99,8 @@ impl TokenRole {
             }
             role.path_suffix = suffix;
         }
-        for (old, new) in [
-            ("period", "token_period"),
-            ("explicit_max_ttl", "token_explicit_max_ttl"),
-            ("bound_cidrs", "token_bound_cidrs"),
-        ] {
-            if fields.value(old).is_some() && fields.value(new).is_none() {
-                role.old_names.push(old.to_owned());
-            } else if fields.value(new).is_some() {
-                role.old_names.retain(|name| name != old);
-            }
-            let field = if fields.value(new).is_some() { new } else { old };
-            match old {
-                "period" => role.period_s = fields.ttl_s(field)?.unwrap_or(role.period_s),
-                "bound_cidrs" => {
-                    if let Some(ranges) = fields.texts(field)? {
-                        check_cidrs(&ranges)?;
-                        role.bound_cidrs = ranges.iter().map(|range| without_host_mask(range)).collect();
-                    }
-                }
-                _ => {
-                    role.explicit_max_ttl_s = fields.ttl_s(field)?.unwrap_or(role.explicit_max_ttl_s);
-                }
-            }
-        }
-        role.old_names.sort_unstable();
-        role.old_names.dedup();
+        role.used_names.sort_unstable();
+        role.used_names.dedup();
         if let Some(kind) = fields.text("token_type")?.filter(|kind| !kind.is_empty()) {
             if !TYPES.contains(&kind.as_str()) {
                 return Err(ApiError::invalid("invalid 'token_type' value"));
@@ -157,17 +118,87 @@ impl TokenRole {
                 "'token_type' cannot be 'batch' when the role sets a period or uses",
             ));
         }
-        txn.put(MountId::VAULT, &["token-role", name], kind::TOKEN_ROLE, codec::encode(&role)?)
+        txn.put(MountId::VAULT, &["token-role", name], kind::TOKEN_ROLE, codec::encode(&role)?)?;
+        Ok(warnings)
+    }
+
+    fn change_lists(&mut self, fields: &Fields<'_>) -> Result<(), ApiError> {
+        for (field, list) in [
+            ("allowed_policies", &mut self.allowed_policies),
+            ("allowed_policies_glob", &mut self.allowed_policies_glob),
+        ] {
+            if let Some(names) = fields.texts(field)? {
+                *list = normalize_policies(&names, false);
+            }
+        }
+        // In these lists, `root` is a name like any other. It does not replace the rest.
+        for (field, list) in [
+            ("disallowed_policies", &mut self.disallowed_policies),
+            ("disallowed_policies_glob", &mut self.disallowed_policies_glob),
+            (ENTITY_ALIASES, &mut self.allowed_entity_aliases),
+        ] {
+            if let Some(names) = fields.texts(field)? {
+                *list = normalize_names(&names);
+            }
+        }
+        if fields.value(ENTITY_ALIASES).is_some() {
+            self.used_names.push(ENTITY_ALIASES.to_owned());
+        }
+        Ok(())
+    }
+
+    /// Applies the fields that also have a deprecated name. Returns warnings for the client.
+    fn change_renamed_fields(&mut self, fields: &Fields<'_>) -> Result<Vec<String>, ApiError> {
+        let mut warnings = Vec::new();
+        for (old, new) in [
+            ("period", "token_period"),
+            ("bound_cidrs", "token_bound_cidrs"),
+            ("explicit_max_ttl", "token_explicit_max_ttl"),
+        ] {
+            let (has_old, has_new) = (fields.value(old).is_some(), fields.value(new).is_some());
+            if has_new {
+                self.used_names.retain(|name| name != old);
+            } else if has_old {
+                self.used_names.push(old.to_owned());
+            }
+            if has_new && has_old {
+                warnings.push(format!(
+                    "Both '{new}' and deprecated '{old}' value supplied, ignoring the deprecated value"
+                ));
+            }
+            let field = if has_new { new } else { old };
+            match old {
+                "period" => self.period_s = fields.ttl_s(field)?.unwrap_or(self.period_s),
+                "bound_cidrs" => {
+                    if let Some(ranges) = fields.texts(field)? {
+                        check_cidrs(&ranges)?;
+                        self.bound_cidrs = without_host_masks(&ranges);
+                    }
+                }
+                _ => self.explicit_max_ttl_s = fields.ttl_s(field)?.unwrap_or(self.explicit_max_ttl_s),
+            }
+        }
+        Ok(warnings)
+    }
+
+    /// Returns a token of this role with the current period and maximum lifetime of the role.
+    ///
+    /// A shorter `explicit_max_ttl` of the token itself stays.
+    pub fn renewed(&self, record: &TokenRecord) -> TokenRecord {
+        let limits = [self.explicit_max_ttl_s, record.explicit_max_ttl_s];
+        let explicit_max_ttl_s = limits.into_iter().filter(|max_s| *max_s > 0).min().unwrap_or(0);
+        TokenRecord { period_s: self.period_s, explicit_max_ttl_s, ..record.clone() }
     }
 
     /// The token role in the JSON format of `auth/token/roles/<name>`.
     pub fn to_json(&self, name: &str) -> Map<String, Value> {
         let kind = if self.token_type.is_empty() { "default-service" } else { &self.token_type };
         // As in Vault, the deprecated fields are 0 unless they were used to set the role.
-        let former =
-            |name: &str, value: u64| if self.old_names.iter().any(|old| old == name) { value } else { 0 };
+        let is_used = |name: &str| self.used_names.iter().any(|used| used == name);
+        let former = |name: &str, value: u64| if is_used(name) { value } else { 0 };
+        let has_aliases = is_used(ENTITY_ALIASES) || !self.allowed_entity_aliases.is_empty();
         let response = json!({
-            "allowed_entity_aliases": some(&self.allowed_entity_aliases),
+            "allowed_entity_aliases": has_aliases.then_some(&self.allowed_entity_aliases),
             "allowed_policies": self.allowed_policies,
             "allowed_policies_glob": self.allowed_policies_glob,
             "disallowed_policies": self.disallowed_policies,
@@ -191,7 +222,7 @@ impl TokenRole {
         if self.num_uses > 0 {
             response.insert("token_num_uses".to_owned(), self.num_uses.into());
         }
-        if self.old_names.iter().any(|name| name == "bound_cidrs") {
+        if is_used("bound_cidrs") && !self.bound_cidrs.is_empty() {
             response.insert("bound_cidrs".to_owned(), self.bound_cidrs.clone().into());
         }
         response
