@@ -36,7 +36,8 @@ async fn deny_applies_to_paths_with_a_slash_at_the_end() {
         for operation in operations {
             for slash in ["", "/"] {
                 let sent = format!("{}{slash}", path.trim_end_matches('/'));
-                let result = client.call(*operation, &sent, json!({})).await;
+                // `sys/wrapping/unwrap` needs a policy only for a token in the body.
+                let result = client.call(*operation, &sent, json!({ "token": "other" })).await;
                 assert_eq!(result, Err(ApiError::PermissionDenied), "{operation:?} {sent}");
             }
         }

@@ -366,9 +366,7 @@ impl UncheckedCall<'_> {
         let body = handler(&Call { core, request, caller: &caller, unsealed }, txn)?;
         let body = request.page()?.select(body)?.with_warnings(route.unknown_fields(request));
         match request.wrap_ttl_s {
-            Some(ttl_s) if use_limit == UseLimit::Counted => {
-                wrapping::wrap(body, ttl_s, request, unsealed, txn)
-            }
+            Some(ttl_s) if use_limit == UseLimit::Counted => wrapping::wrap(body, ttl_s, self, &caller, txn),
             _ => Ok(body),
         }
     }

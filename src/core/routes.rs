@@ -84,7 +84,11 @@ pub fn all() -> impl Iterator<Item = &'static Route> {
 /// Finds the route of a request. Routes for cluster members are unknown paths for clients.
 pub fn find_for(request: &Request) -> Route {
     let route = find(&request.path, request.operation);
-    if route.access == Access::ClusterMember && !request.internal { UNKNOWN } else { route }
+    match route.access {
+        Access::ClusterMember if !request.internal => UNKNOWN,
+        _ if wrapping::unwraps_own_token(request) => Route { access: Access::Public, ..route },
+        _ => route,
+    }
 }
 
 /// Finds the route of a path and an operation.
@@ -238,8 +242,6 @@ mod tests {
                 "sys/unseal-members",
                 "sys/verify-share",
                 "sys/wrapping/lookup",
-                "sys/wrapping/rewrap",
-                "sys/wrapping/unwrap",
             ]
         );
     }

@@ -7,6 +7,7 @@ use serde_json::{Map, Value};
 
 use super::{
     Core,
+    authorization::{Audited, Caller, UncheckedCall},
     route::{Access, Action, FieldType, FieldTypes, Route, route},
 };
 use crate::{
@@ -35,7 +36,8 @@ use crate::{
 
 const TOKEN: FieldTypes = &[(FieldType::String, &["token"])];
 
-// The wrapping token authorizes these requests, except `wrap`.
+const UNWRAP_PATH: &str = "sys/wrapping/unwrap";
+
 /// The endpoints below `sys/wrapping`.
 pub(super) const ROUTES: &[Route] = &[
     route("sys/wrapping/wrap", &[Update], Access::Token, Action::Write(|call, _| wrap_data(call.request))),
@@ -56,7 +58,7 @@ pub(super) const ROUTES: &[Route] = &[
     route(
         "sys/wrapping/rewrap",
         &[Update],
-        Access::Public,
+        Access::Token,
         Action::Write(|call, txn| {
             let (hash, record, wrapped) = call.core.sent_wrapping_token(call.request, call.unsealed, txn)?;
             token::revoke(txn, hash, &record)?;
@@ -71,9 +73,10 @@ pub(super) const ROUTES: &[Route] = &[
     )
     .fields(TOKEN),
     route(
-        "sys/wrapping/unwrap",
+        UNWRAP_PATH,
         &[Update],
-        Access::Public,
+        // But see `unwraps_own_token`.
+        Access::Token,
         Action::Write(|call, txn| {
             let (hash, record, wrapped) = call.core.sent_wrapping_token(call.request, call.unsealed, txn)?;
             token::revoke(txn, hash, &record)?;
@@ -142,18 +145,47 @@ pub(super) fn reads_response(record: &TokenRecord, request: &Request) -> bool {
         && request.path.as_str() == RESPONSE_PATH
 }
 
+/// Whether a request unwraps the token in its own header. It then needs no policy.
+pub(super) fn unwraps_own_token(request: &Request) -> bool {
+    if request.operation != Operation::Update || request.path.as_str() != UNWRAP_PATH {
+        return false;
+    }
+    let own = request.token.as_ref().map(SecretString::expose);
+    // The client has sent both tokens, so the time of the comparison reveals nothing.
+    match Fields(&request.data).value("token") {
+        None => true,
+        Some(sent) => sent.as_str().is_some_and(|sent| sent.is_empty() || Some(sent) == own),
+    }
+}
+
+/// Whether a client may store a wrapped response: it has logged in, or has a valid token.
+fn may_wrap(call: &UncheckedCall<'_>, audited: &Audited, txn: &mut Transaction) -> Result<bool, ApiError> {
+    let UncheckedCall { core, request, route, unsealed, .. } = *call;
+    let has_used_token = matches!(audited.caller(), Caller::Holder(_)) && route.counts_use();
+    if has_used_token || route.access == Access::LoginOrToken {
+        return Ok(true);
+    }
+    // The other routes count no use. A token with one use could store any number of responses.
+    let Some(token) = &request.token else { return Ok(false) };
+    let record = core.lookup_token(token, unsealed, txn)?;
+    Ok(record.is_some_and(|record| record.uses_left == 0 && record.admits(&request.client_address)))
+}
+
 /// Stores a response in the vault and returns the wrapping token that unwraps it.
 ///
+/// The token lives at most for the `max_lease_ttl` of the server.
+///
 /// # Errors
-/// [`ApiError::Invalid`] for a response that cannot be wrapped. Nothing of the request is then
-/// done.
+/// [`ApiError::Invalid`] for a response that cannot be wrapped, and 403 for a client without a
+/// valid token. Nothing of the request is then done.
 pub(super) fn wrap(
     answer: ResponseBody,
     ttl_s: u64,
-    request: &Request,
-    unsealed: &Unsealed,
+    call: &UncheckedCall<'_>,
+    audited: &Audited,
     txn: &mut Transaction,
 ) -> Result<ResponseBody, ApiError> {
+    let UncheckedCall { core, request, unsealed, .. } = *call;
     let accessor = match &answer {
         ResponseBody::Logical(Logical { auth: Some(auth), .. }) => auth.accessor.clone(),
         // With the accessor of a secret id, its creator can still revoke it. Below other paths the
@@ -172,6 +204,13 @@ pub(super) fn wrap(
             return Err(ApiError::invalid(NOT_WRAPPED));
         }
     };
+    if !may_wrap(call, audited, txn)? {
+        return Err(ApiError::Forbidden(
+            "permission denied: response wrapping needs a valid token; send one, or omit X-Vault-Wrap-TTL"
+                .to_owned(),
+        ));
+    }
+    let ttl_s = ttl_s.min(core.lease_limits().max_s);
     let response = Response { id: new_request_id(), result: Ok(answer) }.encode_result()?;
     let created_ms = txn.now_ms();
     let wrapped = Wrapped { created_ms, ttl_s, path: request.path.as_str().to_owned(), response };
