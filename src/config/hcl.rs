@@ -20,6 +20,8 @@ pub struct Item {
     pub line: u32,
     /// The value. A label becomes an object with the label as its only key.
     pub value: Value,
+    /// Whether the entry is written `key = value`. False for a block, and in JSON.
+    pub is_argument: bool,
 }
 
 /// The value of a key in an HCL file.
@@ -117,9 +119,9 @@ impl<'t> Parser<'t> {
                     let mut value = self.object()?;
                     self.depth -= u32::try_from(labels.len()).expect("as many as descended");
                     for (line, key) in labels.into_iter().rev() {
-                        value = Value::Object(vec![Item { key, line, value }]);
+                        value = Value::Object(vec![Item { key, line, value, is_argument: false }]);
                     }
-                    return Ok(Some(Item { key, line, value }));
+                    return Ok(Some(Item { key, line, value, is_argument: false }));
                 }
                 Some(c) if c == '"' || is_word_start(c) => {
                     // Like a brace, a label adds a level to the tree.
@@ -131,7 +133,7 @@ impl<'t> Parser<'t> {
             }
         }
         self.advance();
-        Ok(self.value()?.map(|value| Item { key, line, value }))
+        Ok(self.value()?.map(|value| Item { key, line, value, is_argument: !self.json }))
     }
 
     fn key(&mut self) -> Result<String, SyntaxError> {

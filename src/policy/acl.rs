@@ -9,15 +9,15 @@
 
 use std::{
     cmp::Reverse,
-    collections::{BTreeMap, BTreeSet, HashMap},
+    collections::{BTreeMap, HashMap},
     sync::Arc,
 };
 
 use serde_json::{Map, Value};
 
 use super::{
-    param::{self, ParamValue},
-    parse::{Capability, CapabilitySet, Policy, Rule},
+    param,
+    parse::{Capability, CapabilitySet, Policy, Rule, add_values, smaller_limit},
 };
 use crate::logical::{path::RequestPath, request::Operation};
 
@@ -131,6 +131,19 @@ struct Wild {
 }
 
 impl Wild {
+    fn new(merged: Merged) -> Self {
+        let bare = merged.rule.path.strip_suffix('*');
+        let body = bare.unwrap_or(&merged.rule.path);
+        let segments: Vec<String> = body.split('/').map(str::to_owned).collect();
+        Self {
+            first_wildcard: body.find('+').unwrap_or(body.len()),
+            pluses: segments.iter().filter(|segment| *segment == "+").count(),
+            segments,
+            is_prefix: bare.is_some(),
+            merged,
+        }
+    }
+
     /// Whether the pattern matches a path with these segments.
     fn matches(&self, parts: &[&str]) -> bool {
         let length_fits = match self.is_prefix {
@@ -164,6 +177,9 @@ pub struct Acl {
     /// The lengths of the keys of `prefixes` in bytes, longest first.
     lengths: Vec<usize>,
     wild: Vec<Wild>,
+    /// `deny` rules with a template that has no value. They take precedence over all other rules,
+    /// because the rule with the value could be the most specific one.
+    unresolved_denies: Vec<Wild>,
     /// Number of rules in the merged policies.
     rules: usize,
 }
@@ -175,9 +191,12 @@ impl Acl {
     /// applies to all names instead.
     pub fn new(policies: &[Arc<Policy>], resolve: impl Fn(&str) -> Option<String>) -> Self {
         let mut merged: BTreeMap<String, Merged> = BTreeMap::new();
+        let mut unresolved_denies = Vec::new();
         for policy in policies {
             for rule in &policy.rules {
-                let path = match resolved(rule, &resolve) {
+                let resolved = resolved(rule, &resolve);
+                let is_unresolved = resolved.is_none();
+                let path = match resolved {
                     Some(path) => path,
                     None if rule.denies() => without_templates(&rule.path),
                     None => continue,
@@ -193,6 +212,15 @@ impl Acl {
                     merge(&mut entry.rule, rule);
                     entry.sources.push((policy.name.clone(), rule.line));
                     entry.grants.push(rule.capabilities);
+                    if is_unresolved {
+                        let sources = vec![(policy.name.clone(), rule.line)];
+                        let grants = vec![rule.capabilities];
+                        unresolved_denies.push(Wild::new(Merged {
+                            rule: entry.rule.clone(),
+                            sources,
+                            grants,
+                        }));
+                    }
                 }
             }
         }
@@ -202,23 +230,14 @@ impl Acl {
             prefixes: HashMap::new(),
             lengths: Vec::new(),
             wild: Vec::new(),
+            unresolved_denies,
             rules: policies.iter().map(|policy| policy.rules.len()).sum(),
         };
         for (path, merged) in merged {
             let bare = path.strip_suffix('*');
             let has_plus = path.split('/').any(|segment| segment == "+");
             match bare {
-                _ if has_plus => {
-                    let body = bare.unwrap_or(&path);
-                    let segments: Vec<String> = body.split('/').map(str::to_owned).collect();
-                    acl.wild.push(Wild {
-                        first_wildcard: body.find('+').unwrap_or(body.len()),
-                        pluses: segments.iter().filter(|segment| *segment == "+").count(),
-                        segments,
-                        is_prefix: bare.is_some(),
-                        merged,
-                    });
-                }
+                _ if has_plus => acl.wild.push(Wild::new(merged)),
                 Some(prefix) => {
                     acl.lengths.push(prefix.len());
                     acl.prefixes.insert(prefix.to_owned(), merged);
@@ -331,6 +350,9 @@ impl Acl {
 
     /// Returns the merged rule that applies to a path. `list` is true for a LIST request.
     fn rule(&self, path: &str, list: bool) -> Option<&Merged> {
+        if let Some(denied) = self.unresolved_deny(path) {
+            return Some(denied);
+        }
         if let Some(found) = self.exact.get(path) {
             return Some(found);
         }
@@ -348,6 +370,19 @@ impl Acl {
             (Some(named), Some(folder)) if folder.1.rule.denies() && folder.0 > named.0 => Some(folder.1),
             (named, folder) => named.or(folder).map(|(_, merged)| merged),
         }
+    }
+
+    /// Returns a `deny` rule that would apply to a path with some value of its template.
+    fn unresolved_deny(&self, path: &str) -> Option<&Merged> {
+        let denies = |wild: &&Wild| {
+            let parts: Vec<&str> = path.split('/').collect();
+            // A template is never empty, so `a/{{name}}` does not deny a listing of `a/`.
+            match parts.strip_suffix(&[""]) {
+                Some(name) => wild.matches(name) || (wild.is_prefix && wild.matches(&parts)),
+                None => wild.matches(&parts),
+            }
+        };
+        self.unresolved_denies.iter().find(denies).map(|wild| &wild.merged)
     }
 
     /// Returns the most specific rule with a wildcard for a path, and its rank.
@@ -473,44 +508,33 @@ fn merge(into: &mut Rule, rule: &Rule) {
         return;
     }
     into.capabilities = into.capabilities.union(rule.capabilities);
-    let smaller = |own: u64, other: u64| match (own, other) {
-        (0, other) => other,
-        (own, 0) => own,
-        (own, other) => own.min(other),
-    };
-    into.min_wrapping_ttl_s = smaller(into.min_wrapping_ttl_s, rule.min_wrapping_ttl_s);
-    into.max_wrapping_ttl_s = smaller(into.max_wrapping_ttl_s, rule.max_wrapping_ttl_s);
-    merge_parameters(&mut into.allowed_parameters, &rule.allowed_parameters);
-    merge_parameters(&mut into.denied_parameters, &rule.denied_parameters);
-    into.required_parameters.extend(rule.required_parameters.iter().cloned());
-}
-
-fn merge_parameters(
-    into: &mut BTreeMap<String, BTreeSet<ParamValue>>,
-    more: &BTreeMap<String, BTreeSet<ParamValue>>,
-) {
-    for (name, values) in more {
-        match into.get_mut(name) {
-            None => {
-                into.insert(name.clone(), values.clone());
-            }
-            // An empty set permits or denies all values.
-            Some(own) if own.is_empty() || values.is_empty() => own.clear(),
-            Some(own) => own.extend(values.iter().cloned()),
-        }
+    into.min_wrapping_ttl_s = smaller_limit(into.min_wrapping_ttl_s, rule.min_wrapping_ttl_s);
+    into.max_wrapping_ttl_s = smaller_limit(into.max_wrapping_ttl_s, rule.max_wrapping_ttl_s);
+    for (name, values) in &rule.allowed_parameters {
+        add_values(&mut into.allowed_parameters, name, values);
     }
+    for (name, values) in &rule.denied_parameters {
+        add_values(&mut into.denied_parameters, name, values);
+    }
+    into.required_parameters.extend(rule.required_parameters.iter().cloned());
 }
 
 /// Replaces each templated segment of a path with a wildcard.
 /// Used for a `deny` rule whose template has no value for this token, so that the rule denies every
 /// name.
 fn without_templates(path: &str) -> String {
-    let segments = path.split('/').map(|segment| match segment.contains("{{") {
-        true if segment.ends_with('*') => "*",
-        true => "+",
-        false => segment,
+    // The name of a template can contain a slash.
+    let parts = path.split("{{").enumerate().map(|(at, part)| match part.split_once("}}") {
+        Some((_, after)) if at > 0 => after,
+        _ => part,
     });
-    segments.collect::<Vec<_>>().join("/")
+    let marked = parts.collect::<Vec<_>>().join("{{");
+    let mut segments: Vec<&str> =
+        marked.split('/').map(|segment| if segment.contains("{{") { "+" } else { segment }).collect();
+    if let Some(last) = segments.last_mut().filter(|last| **last == "+" && path.ends_with('*')) {
+        *last = "*";
+    }
+    segments.join("/")
 }
 
 /// Returns the path of a rule with the values of its templates.

@@ -28,8 +28,9 @@ pub const FORMER_NAMES: [(&str, &str); 5] = [
 ];
 
 /// Other fields of `auth/` and `sys/` that have two names.
-const OTHER_NAMES: [(&str, &str); 5] = [
+const OTHER_NAMES: [(&str, &str); 6] = [
     ("policy", "rules"),
+    ("token_ttl", "lease"),
     ("ttl", "lease"),
     ("type", "plugin_name"),
     ("token_explicit_max_ttl", "explicit_max_ttl"),

@@ -142,6 +142,8 @@ pub struct Rule {
     pub min_wrapping_ttl_s: u64,
     /// Maximum lifetime of the wrapping token in seconds. 0 means no maximum.
     pub max_wrapping_ttl_s: u64,
+    /// An argument that the block sets twice. Both values apply.
+    pub repeated_argument: Option<String>,
 }
 
 impl Rule {
@@ -166,13 +168,35 @@ pub struct Policy {
 }
 
 impl Policy {
-    /// Returns an error if the path of a rule has an unbalanced `{{` or `}}`.
-    /// [`Policy::parse`] accepts them because earlier releases stored such policies. Their rules
-    /// match nothing.
+    /// Returns warnings about rules with identity templates, which have no values yet.
+    pub fn warnings(&self) -> Vec<String> {
+        // The policy `default` has templates below `identity/`, where no path exists.
+        let is_relevant = |rule: &&Rule| rule.is_templated() && !rule.path.starts_with("identity/");
+        let warning = |rule: &Rule| {
+            let effect = match rule.denies() {
+                true => "this rule denies the path for every value of the template",
+                false => "this rule has no effect: it grants nothing, and does not limit a broader rule",
+            };
+            format!("path \"{}\": identity templates are not supported yet, so {effect}", rule.path)
+        };
+        self.rules.iter().filter(is_relevant).map(warning).take(MAX_WARNINGS).collect()
+    }
+
+    /// Returns an error if a rule sets an argument twice, or its path has an unbalanced `{{` or `}}`.
+    /// [`Policy::parse`] accepts both because earlier releases stored such policies. Rules with
+    /// such a path match nothing.
     ///
     /// # Errors
     /// [`PolicyError`] with the path of the rule.
     pub fn check_new(&self) -> Result<(), PolicyError> {
+        if let Some((rule, key)) =
+            self.rules.iter().find_map(|rule| Some((rule, rule.repeated_argument.as_ref()?)))
+        {
+            return Err(PolicyError(format!(
+                "path \"{}\": The argument \"{key}\" was already set. Each argument can only be defined once",
+                rule.path
+            )));
+        }
         let is_balanced = |path: &str| {
             let mut parts = path.split("{{").enumerate();
             parts.all(|(number, part)| part.matches("}}").count() == usize::from(number > 0))
@@ -191,7 +215,11 @@ impl Policy {
 #[error("failed to parse policy: {0}")]
 pub struct PolicyError(String);
 
-const KEYS: [&str; 10] = [
+/// Maximum number of warnings about a policy.
+const MAX_WARNINGS: usize = 10;
+
+const KEYS: [&str; 11] = [
+    "comment",
     "capabilities",
     "subscribe_event_types",
     "policy",
@@ -213,7 +241,7 @@ impl Policy {
         let items = hcl::parse(text)
             .map_err(|error| PolicyError(format!("At {}:1: {}", error.line, error.message)))?;
         let mut rules = Vec::new();
-        for Item { key, line, value } in items {
+        for Item { key, line, value, .. } in items {
             match (key.as_str(), value) {
                 ("name", Value::Scalar(_)) => {}
                 ("path", value) => parse_paths(value, line, &mut rules)?,
@@ -233,7 +261,7 @@ fn invalid_key(path: Option<&str>, key: &str, line: u32) -> PolicyError {
 fn parse_paths(value: Value, line: u32, rules: &mut Vec<Rule>) -> Result<(), PolicyError> {
     match value {
         Value::Object(paths) => {
-            for Item { key, line, value } in paths {
+            for Item { key, line, value, .. } in paths {
                 match value {
                     Value::Object(body) => rules.push(parse_rule(&key, line, body)?),
                     Value::List(bodies) => {
@@ -263,8 +291,9 @@ fn parse_rule(path: &str, line: u32, body: Vec<Item>) -> Result<Rule, PolicyErro
     if path.contains("+*") {
         return Err(wrong("invalid use of wildcards ('+*' is forbidden)".to_owned()));
     }
-    let mut rule = Rule { path: path.to_owned(), line, ..Rule::default() };
-    for Item { key, line, value } in body {
+    let repeated_argument = repeated_argument(&body);
+    let mut rule = Rule { path: path.to_owned(), line, repeated_argument, ..Rule::default() };
+    for Item { key, line, value, .. } in body {
         if !KEYS.contains(&key.as_str()) {
             return Err(invalid_key(Some(original), &key, line));
         }
@@ -288,31 +317,36 @@ fn parse_rule(path: &str, line: u32, body: Vec<Item>) -> Result<Rule, PolicyErro
                 rule.capabilities = rule.capabilities.union(all.iter().copied().collect());
             }
             "allowed_parameters" => {
-                rule.allowed_parameters = parameters(value).ok_or_else(|| wrong(format!("invalid {key}")))?;
+                rule.allowed_parameters
+                    .extend(parameters(value).ok_or_else(|| wrong(format!("invalid {key}")))?);
             }
             "denied_parameters" => {
-                rule.denied_parameters = parameters(value).ok_or_else(|| wrong(format!("invalid {key}")))?;
+                for (name, values) in parameters(value).ok_or_else(|| wrong(format!("invalid {key}")))? {
+                    add_values(&mut rule.denied_parameters, &name, &values);
+                }
             }
             "required_parameters" => {
                 let names = texts(value).ok_or_else(|| wrong(format!("invalid {key}")))?;
-                rule.required_parameters = names.iter().map(|name| name.to_lowercase()).collect();
+                rule.required_parameters.extend(names.iter().map(|name| name.to_lowercase()));
             }
             "min_wrapping_ttl" => {
-                rule.min_wrapping_ttl_s =
-                    seconds(value).ok_or_else(|| wrong(format!("error parsing {key}")))?;
+                let min_s = seconds(value).ok_or_else(|| wrong(format!("error parsing {key}")))?;
+                rule.min_wrapping_ttl_s = rule.min_wrapping_ttl_s.max(min_s);
             }
             "max_wrapping_ttl" => {
-                rule.max_wrapping_ttl_s =
-                    seconds(value).ok_or_else(|| wrong(format!("error parsing {key}")))?;
+                let max_s = seconds(value).ok_or_else(|| wrong(format!("error parsing {key}")))?;
+                rule.max_wrapping_ttl_s = smaller_limit(rule.max_wrapping_ttl_s, max_s);
             }
             // It limits only the capability `subscribe`.
             "subscribe_event_types" => {}
+            "comment" => {}
+            "mfa_methods" if matches!(&value, Value::List(methods) if methods.is_empty()) => {}
             // Ignoring the rule would suggest a protection that does not exist.
             _ => return Err(wrong(format!("{key} is not supported"))),
         }
     }
     let (min, max) = (rule.min_wrapping_ttl_s, rule.max_wrapping_ttl_s);
-    if max > 0 && max < min {
+    if max > 0 && max < min && rule.repeated_argument.is_none() {
         return Err(wrong("max_wrapping_ttl cannot be less than min_wrapping_ttl".to_owned()));
     }
     if rule.capabilities.contains(Capability::Deny) {
@@ -321,14 +355,45 @@ fn parse_rule(path: &str, line: u32, body: Vec<Item>) -> Result<Rule, PolicyErro
     Ok(rule)
 }
 
+/// Returns a key that is set twice with `=`, in a block or in one of its blocks.
+fn repeated_argument(items: &[Item]) -> Option<String> {
+    let mut seen = BTreeSet::new();
+    items.iter().find_map(|item| match &item.value {
+        _ if item.is_argument && !seen.insert(&item.key) => Some(item.key.clone()),
+        Value::Object(inner) => repeated_argument(inner),
+        _ => None,
+    })
+}
+
+/// Returns the smaller of two limits, where 0 means no limit.
+pub(super) fn smaller_limit(one: u64, other: u64) -> u64 {
+    if one == 0 || other == 0 { one.max(other) } else { one.min(other) }
+}
+
+/// Adds values of the parameter `name` to the permitted or denied ones.
+pub(super) fn add_values(
+    into: &mut BTreeMap<String, BTreeSet<ParamValue>>,
+    name: &str,
+    values: &BTreeSet<ParamValue>,
+) {
+    match into.get_mut(name) {
+        None => {
+            into.insert(name.to_owned(), values.clone());
+        }
+        // An empty set permits or denies all values.
+        Some(own) if own.is_empty() || values.is_empty() => own.clear(),
+        Some(own) => own.extend(values.iter().cloned()),
+    }
+}
+
 /// Returns the capabilities for a value of `policy`, which is an older syntax.
 fn legacy(name: &str) -> Option<&'static [Capability]> {
-    use Capability::{Create, Delete, Deny, List, Patch, Read, Sudo, Update};
+    use Capability::{Create, Delete, Deny, List, Read, Sudo, Update};
     Some(match name {
         "deny" => &[Deny],
         "read" => &[Read, List],
-        "write" => &[Create, Read, Update, Delete, List, Patch],
-        "sudo" => &[Create, Read, Update, Delete, List, Patch, Sudo],
+        "write" => &[Create, Read, Update, Delete, List],
+        "sudo" => &[Create, Read, Update, Delete, List, Sudo],
         _ => return None,
     })
 }
@@ -352,7 +417,8 @@ fn seconds(value: Value) -> Option<u64> {
     u64::try_from(seconds).ok()
 }
 
-fn parameters(value: Value) -> Option<BTreeMap<String, BTreeSet<ParamValue>>> {
+/// Returns the names and values in a block of parameters. A name can occur several times.
+fn parameters(value: Value) -> Option<Vec<(String, BTreeSet<ParamValue>)>> {
     match value {
         Value::Object(items) => {
             let pairs = items.into_iter().map(|Item { key, value, .. }| {
@@ -366,7 +432,7 @@ fn parameters(value: Value) -> Option<BTreeMap<String, BTreeSet<ParamValue>>> {
         }
         // In JSON, a block can be a list with one object.
         Value::List(all) => {
-            let mut merged = BTreeMap::new();
+            let mut merged = Vec::new();
             for one in all {
                 merged.extend(parameters(one)?);
             }

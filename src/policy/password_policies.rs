@@ -53,7 +53,7 @@ impl PasswordPolicy {
     fn parse(text: &str) -> Result<Self, String> {
         let items = hcl::parse(text).map_err(|error| format!("At {}:1: {}", error.line, error.message))?;
         let (mut length, mut rules) = (0, Vec::new());
-        for hcl::Item { key, value, line } in items {
+        for hcl::Item { key, value, line, .. } in items {
             match (key.as_str(), value) {
                 ("length", hcl::Value::Scalar(text)) => {
                     length = text.parse().map_err(|_| format!("length on line {line} must be a number"))?;
@@ -125,7 +125,7 @@ impl PasswordPolicy {
 
 fn charset(body: Vec<hcl::Item>) -> Result<Charset, String> {
     let mut rule = Charset { letters: Vec::new(), min: 0 };
-    for hcl::Item { key, value, line } in body {
+    for hcl::Item { key, value, line, .. } in body {
         let hcl::Value::Scalar(text) = value else {
             return Err(format!("expected a string or number on line {line}"));
         };

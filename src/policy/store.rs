@@ -75,10 +75,10 @@ pub(crate) fn handle_policies(request: &Request, txn: &mut Transaction) -> Resul
             Ok(ResponseBody::NoContent)
         }
         _ => {
-            write(name, &Fields(&request.data), txn)?;
+            let mut warnings = write(name, &Fields(&request.data), txn)?;
             let lowered = !request.path.sent().starts_with(path);
-            let warning = lowered.then(|| format!("policy name was converted to lowercase: {name}"));
-            Ok(ResponseBody::NoContent.with_warnings(warning.into_iter().collect()))
+            warnings.extend(lowered.then(|| format!("policy name was converted to lowercase: {name}")));
+            Ok(ResponseBody::NoContent.with_warnings(warnings))
         }
     }
 }
@@ -100,7 +100,8 @@ fn list(request: &Request, old: bool, txn: &mut Transaction) -> Result<ResponseB
     Ok(ResponseBody::data_and_top_level(data))
 }
 
-fn write(name: &str, fields: &Fields<'_>, txn: &mut Transaction) -> Result<(), ApiError> {
+/// Stores a policy. Returns warnings for the client.
+fn write(name: &str, fields: &Fields<'_>, txn: &mut Transaction) -> Result<Vec<String>, ApiError> {
     if matches!(name, ROOT | RESPONSE_WRAPPING | CONTROL_GROUP) {
         return Err(ApiError::invalid(format!("cannot update \"{name}\" policy")));
     }
@@ -118,10 +119,11 @@ fn write(name: &str, fields: &Fields<'_>, txn: &mut Transaction) -> Result<(), A
     }
     let decoded = STANDARD.decode(&sent).ok().and_then(|bytes| String::from_utf8(bytes).ok());
     let text = decoded.unwrap_or(sent);
-    let read = Policy::parse(name, &text).and_then(|policy| policy.check_new());
-    read.map_err(|error| ApiError::invalid(error.to_string()))?;
+    let read = Policy::parse(name, &text).and_then(|policy| policy.check_new().map(|()| policy.warnings()));
+    let warnings = read.map_err(|error| ApiError::invalid(error.to_string()))?;
     txn.put(MountId::VAULT, &["policy", name], kind::POLICY, codec::encode(&text)?)?;
-    touch_epoch(txn)
+    touch_epoch(txn)?;
+    Ok(warnings)
 }
 
 fn delete(name: &str, txn: &mut Transaction) -> Result<(), ApiError> {

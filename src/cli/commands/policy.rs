@@ -143,7 +143,10 @@ fn write(invocation: &mut Invocation<'_, '_>) -> Outcome {
     }
     let session = invocation.session()?;
     let response = session.send("PUT", &format!("sys/policies/acl/{name}"), Some(&json!({ "policy": text })));
-    response.map_err(|error| invocation.report_api_error("Error uploading policy", &error))?;
+    let response = response.map_err(|error| invocation.report_api_error("Error uploading policy", &error))?;
+    if let Some(secret) = response {
+        secret.print_warnings(invocation.ui);
+    }
     invocation.ui.output(&format!("Success! Uploaded policy: {name}"));
     Ok(0)
 }
