@@ -14,7 +14,7 @@ use super::aad::Aad;
 use crate::secret::PathKey;
 
 /// Maximum number of segments in a path.
-pub const MAX_SEGMENTS: usize = 64;
+pub const MAX_SEGMENTS: usize = 112;
 /// Maximum length of a segment in bytes, before encryption.
 pub const MAX_SEGMENT_LEN: usize = 4096;
 
@@ -279,7 +279,10 @@ mod tests {
         assert_eq!(refused, PathError::SegmentTooLong { len: MAX_SEGMENT_LEN + 1 });
         assert!(!refused.to_string().contains('x'));
         assert_eq!(sealer().seal(MOUNT, &["a", ""]), Err(PathError::EmptySegment));
-        assert_eq!(sealer().seal(MOUNT, &["a"; MAX_SEGMENTS + 1]), Err(PathError::TooDeep { count: 65 }));
+        assert_eq!(
+            sealer().seal(MOUNT, &["a"; MAX_SEGMENTS + 1]),
+            Err(PathError::TooDeep { count: MAX_SEGMENTS + 1 })
+        );
         let deepest = sealer().seal(MOUNT, &[&long[1..]; MAX_SEGMENTS]).unwrap();
         assert_eq!(sealer().open(&deepest).unwrap().1.len(), MAX_SEGMENTS);
     }

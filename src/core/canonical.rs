@@ -6,7 +6,8 @@
 //! unchanged. A handler that trims or lowercases a name would act on a path that no policy was
 //! checked for.
 //!
-//! Secrets have one name only: paths of KV and cubbyhole mounts stay as the client sent them.
+//! Secrets have one name only: paths of KV and cubbyhole mounts stay as the client sent them. The
+//! exception is a write to a mount with the setting `trim_request_trailing_slashes`.
 
 use std::borrow::Cow;
 
@@ -57,8 +58,17 @@ pub fn resolve(path: &mut RequestPath, operation: Operation, mounts: Option<&Mou
 
 /// Whether the canonical form of a path depends on the mount table.
 ///
-/// That is so below an auth method other than `token`, and for leases of such a method.
-pub fn needs_mounts(path: &str) -> bool {
+/// That is so for names of auth methods, and for a slash that a mount may remove.
+fn needs_mounts(path: &str, operation: Operation) -> bool {
+    names_auth_method(path) || is_write_to_folder(path, operation)
+}
+
+fn is_write_to_folder(path: &str, operation: Operation) -> bool {
+    operation == Operation::Update && path.ends_with('/')
+}
+
+/// Whether a path is below an auth method other than `token`, or names leases of such a method.
+fn names_auth_method(path: &str) -> bool {
     let named = &path[lease_start(path)..];
     named.strip_prefix("auth/").is_some_and(|below| below.split('/').next() != Some("token"))
 }
@@ -80,7 +90,7 @@ pub fn canonical_path<'p>(sent: &'p str, operation: Operation, mounts: Option<&M
         Operation::List => sent,
         _ => sent.strip_suffix('/').unwrap_or(sent),
     };
-    if needs_mounts(sent) {
+    if names_auth_method(sent) {
         let named = &bare[lease_start(bare)..];
         return match mounts.and_then(|mounts| mounts.route(named)) {
             Some((mount, below)) => match registry::auth_method(mount) {
@@ -93,7 +103,9 @@ pub fn canonical_path<'p>(sent: &'p str, operation: Operation, mounts: Option<&M
         };
     }
     if !sent.starts_with("sys/") && !sent.starts_with("auth/") {
-        return Cow::Borrowed(sent);
+        let trims = is_write_to_folder(sent, operation)
+            && mounts.and_then(|mounts| mounts.route(sent)).is_some_and(|(mount, _)| mount.trims_slashes());
+        return Cow::Borrowed(if trims { bare } else { sent });
     }
     if let Some(prefix) = LOWERCASE_NAMES.iter().find(|prefix| bare.starts_with(**prefix)) {
         return Cow::Owned(format!("{prefix}{}", bare[prefix.len()..].to_lowercase()));
@@ -128,7 +140,7 @@ impl Core {
     /// Uses the mounts that this node knows.
     pub(crate) fn resolve_path(&self, request: &mut Request) -> bool {
         // Without the mounts, the request is not authorized either.
-        let mounts = match needs_mounts(request.path.sent()) {
+        let mounts = match needs_mounts(request.path.sent(), request.operation) {
             true => self.cached_record(&self.mounts).ok().flatten(),
             false => None,
         };
@@ -143,15 +155,13 @@ impl Core {
         txn: &mut Transaction,
     ) -> Result<(), ApiError> {
         let (path, operation) = (&request.path, request.operation);
-        if !needs_mounts(path.sent()) {
+        if !needs_mounts(path.sent(), operation) {
             return Ok(());
         }
         let mounts = self.mounts.table(&unsealed.barrier, txn)?;
         match canonical_path(path.sent(), operation, Some(&mounts)) == path.as_str() {
             true => Ok(()),
-            false => {
-                Err(ApiError::Busy("auth methods were mounted or moved meanwhile; try again".to_owned()))
-            }
+            false => Err(ApiError::Busy("the mounts have changed meanwhile; try again".to_owned())),
         }
     }
 }

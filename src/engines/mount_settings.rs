@@ -8,11 +8,14 @@ use serde_json::{Map, Value};
 use super::registry;
 use crate::{
     logical::{error::ApiError, fields::Fields},
-    state::mounts::{LeaseLimits, MountEntry, MountTable, PLUGIN_VERSION, is_reserved},
+    state::mounts::{LeaseLimits, MountEntry, MountTable, PLUGIN_VERSION, TRIM_SLASHES, is_reserved},
 };
 
-/// Settings that are lists of names. They are stored for the client without effect.
-const NAME_LISTS: [&str; 4] = [
+/// Settings that are lists of names. Only those for audit devices have an effect. The others permit
+/// something that no engine does.
+const NAME_LISTS: [&str; 6] = [
+    "allowed_managed_keys",
+    "delegated_auth_accessors",
     "audit_non_hmac_request_keys",
     "audit_non_hmac_response_keys",
     "passthrough_request_headers",
@@ -102,9 +105,7 @@ fn with_settings(
     mount.seal_wrap = fields.flag("seal_wrap")?.unwrap_or(false);
     mount.external_entropy_access = fields.flag("external_entropy_access")?.unwrap_or(false);
     let Some(config) = fields.object("config")?.map(Fields) else { return Ok(mount) };
-    if !matches!(config.text_or_empty("identity_token_key")?.as_str(), "" | "default") {
-        return Err(ApiError::invalid("identity_token_key names a key that does not exist"));
-    }
+    check_identity_token_key(&config)?;
     check_plugin_version(&mount, &config)?;
     mount.default_lease_ttl_s = lease_ttl(&config, "default_lease_ttl")?;
     mount.max_lease_ttl_s = lease_ttl(&config, "max_lease_ttl")?;
@@ -112,7 +113,7 @@ fn with_settings(
         return Err(ApiError::invalid("given default lease TTL greater than given max lease TTL"));
     }
     mount.force_no_cache = config.flag("force_no_cache")?.unwrap_or(false);
-    if let Some(token_type) = token_type(&config)? {
+    if let Some(token_type) = token_type(&config)?.filter(|_| mount.is_auth()) {
         mount.token_type = token_type;
     }
     set_lists_and_visibility(&mut mount, &config)?;
@@ -138,6 +139,7 @@ pub fn tune(
         .ok_or_else(|| ApiError::invalid(format!("tune of path \"{path}\" failed: no mount entry found")))?;
     let fields = Fields(data);
     check_plugin_version(mount, &fields)?;
+    check_identity_token_key(&fields)?;
     // The CLI sends all settings. An empty text means no change.
     let is_given = |name: &str| fields.value(name).is_some_and(|value| value.as_str() != Some(""));
     if is_given("default_lease_ttl") {
@@ -155,16 +157,27 @@ pub fn tune(
     if let Some(description) = fields.text("description")? {
         mount.description = description;
     }
-    if mount.is_auth()
-        && let Some(token_type) = token_type(&fields)?
-    {
-        mount.token_type = token_type;
-    }
+    tune_token_type(mount, &fields)?;
     set_lists_and_visibility(mount, &fields)?;
     match fields.pairs("options")? {
         Some(options) => tune_options(mount, options, now_ms),
         None => Ok(()),
     }
+}
+
+fn tune_token_type(mount: &mut MountEntry, fields: &Fields<'_>) -> Result<(), ApiError> {
+    // Clients send back the type that they have read.
+    let Some(token_type) = token_type(fields)?.filter(|sent| *sent != mount.token_type) else {
+        return Ok(());
+    };
+    if !mount.is_auth() {
+        return Err(ApiError::invalid("'token_type' can only be modified on auth mounts"));
+    }
+    if !mount.has_login_roles() {
+        return Err(ApiError::invalid("'token_type' cannot be set for 'token' or 'ns_token' auth mounts"));
+    }
+    mount.token_type = token_type;
+    Ok(())
 }
 
 fn tune_options(
@@ -208,10 +221,16 @@ pub fn tuned_json(mount: &MountEntry, server_limits: LeaseLimits) -> Map<String,
     if !mount.token_type.is_empty() {
         set("token_type", mount.token_type.clone().into());
     }
-    for (name, names) in &mount.name_lists {
-        set(name, names.clone().into());
-    }
+    // Vault shows this list only with the mount itself.
+    data.extend(mount.list_settings().filter(|(name, _)| name != "delegated_auth_accessors"));
     data
+}
+
+fn check_identity_token_key(fields: &Fields<'_>) -> Result<(), ApiError> {
+    match fields.text_or_empty("identity_token_key")?.as_str() {
+        "" | "default" => Ok(()),
+        _ => Err(ApiError::invalid("identity_token_key names a key that does not exist")),
+    }
 }
 
 /// Refuses any version but that of the built-in engine. A client that selects a version must not
@@ -251,6 +270,11 @@ fn set_lists_and_visibility(mount: &mut MountEntry, fields: &Fields<'_>) -> Resu
         Some(_) => {
             return Err(ApiError::invalid("invalid value for \"listing_visibility\": use unauth or hidden"));
         }
+    }
+    match fields.flag(TRIM_SLASHES)? {
+        Some(true) => drop(mount.name_lists.insert(TRIM_SLASHES.to_owned(), Vec::new())),
+        Some(false) => drop(mount.name_lists.remove(TRIM_SLASHES)),
+        None => {}
     }
     for name in NAME_LISTS {
         match fields.texts(name)? {

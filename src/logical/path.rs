@@ -8,7 +8,7 @@
 /// Maximum length of a decoded path in bytes.
 pub const MAX_PATH_BYTES: usize = 8_192;
 /// Maximum number of segments in a path.
-pub const MAX_PATH_SEGMENTS: usize = 48;
+pub const MAX_PATH_SEGMENTS: usize = 96;
 /// Maximum length of a path segment in bytes.
 pub const MAX_SEGMENT_BYTES: usize = 4_096;
 

@@ -30,6 +30,8 @@ const MAX_DISABLED: usize = 128;
 const RESERVED: [&str; 5] = ["sys", "auth", "cubbyhole", "identity", "audit"];
 /// Version of every built-in engine and auth method, as clients see it.
 pub const PLUGIN_VERSION: &str = concat!("v", env!("CARGO_PKG_VERSION"), "+builtin.keystead");
+/// Name of the mount setting that removes the slash at the end of the path of a write.
+pub const TRIM_SLASHES: &str = "trim_request_trailing_slashes";
 /// Engine name of the token store, which is mounted at `auth/token/` and nowhere else.
 const TOKEN_STORE: &str = "token";
 
@@ -76,7 +78,7 @@ pub struct MountEntry {
     pub force_no_cache: bool,
     /// `unauth`, `hidden` or empty.
     pub listing_visibility: String,
-    /// Settings that are lists of names, stored for the client without effect.
+    /// Settings that are lists of names. A switch such as [`TRIM_SLASHES`] is an empty list if it is on.
     pub name_lists: BTreeMap<String, Vec<String>>,
     /// Type of the tokens that an auth method issues if its role sets none.
     /// Empty for a secrets engine.
@@ -165,6 +167,18 @@ impl MountEntry {
         std::iter::once(self.id).chain(self.kv_upgrade.map(|upgrade| upgrade.records))
     }
 
+    /// Whether a write to a path with a slash at the end is a write to the path without it.
+    pub fn trims_slashes(&self) -> bool {
+        self.name_lists.contains_key(TRIM_SLASHES)
+    }
+
+    /// Returns the settings in [`MountEntry::name_lists`] as JSON fields.
+    pub fn list_settings(&self) -> impl Iterator<Item = (String, Value)> {
+        self.name_lists.iter().map(|(name, names)| {
+            (name.clone(), if name == TRIM_SLASHES { true.into() } else { names.clone().into() })
+        })
+    }
+
     /// The mount in the JSON format of `sys/mounts`.
     pub fn to_json(&self) -> Value {
         let mut config = Map::new();
@@ -177,9 +191,7 @@ impl MountEntry {
         if !self.token_type.is_empty() {
             config.insert("token_type".to_owned(), self.token_type.clone().into());
         }
-        for (name, names) in &self.name_lists {
-            config.insert(name.clone(), names.clone().into());
-        }
+        config.extend(self.list_settings());
         let mut json = json!({
             "accessor": self.accessor,
             "config": config,
