@@ -159,7 +159,6 @@ async fn unknown_parameters_cause_a_warning() {
         ("GET", "/v1/secret/metadata/a?x=1", "", "x"),
         ("GET", "/v1/secret/subkeys/a?x=1", "", "x"),
         ("PUT", "/v1/secret/data/a", r#"{"data":{},"otpions":{}}"#, "otpions"),
-        ("PUT", "/v1/secret/config", r#"{"max_version":5}"#, "max_version"),
         ("PUT", "/v1/sys/tools/random", r#"{"byte":5}"#, "byte"),
     ] {
         let answer = server.call(method, target, body).await;
@@ -170,6 +169,8 @@ async fn unknown_parameters_cause_a_warning() {
     assert!(quiet.body.contains("\"warnings\":null"), "{}", quiet.body);
     let mounted = server.call("POST", "/v1/sys/mounts/y", r#"{"type":"kv","foo":1}"#).await;
     assert_eq!(mounted.status, 204, "this endpoint does not check its parameters");
+    let written = server.call("PUT", "/v1/secret/config", r#"{"max_version":5}"#).await;
+    assert_eq!(written.status, 204, "a warning does not change the status");
 }
 
 #[tokio::test]

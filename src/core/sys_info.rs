@@ -63,8 +63,8 @@ pub(super) const ROUTES: &[Route] = &[
             ready(Ok(ResponseBody::Raw(go_json::to_string(&core.in_flight.to_json()))))
         }),
     ),
-    route("sys/loggers", &[Read, Update, Delete], Access::Token, LOGGERS).only_fields(LEVEL),
-    route("sys/loggers/*", &[Read, Update, Delete], Access::Token, LOGGERS).only_fields(LEVEL),
+    route("sys/loggers", &[Read, Update, Delete], Access::Token, LOGGERS).fields(LEVEL),
+    route("sys/loggers/*", &[Read, Update, Delete], Access::Token, LOGGERS).fields(LEVEL),
     route(
         "sys/internal/ui/namespaces",
         &[Read],
@@ -82,7 +82,7 @@ pub(super) const ROUTES: &[Route] = &[
         }),
     )
     .only_fields(&[]),
-    route("sys/leases", &[Read], Access::Token, IRREVOCABLE_LEASES),
+    route("sys/leases", &[Read], Access::Sudo, IRREVOCABLE_LEASES),
     route("sys/leases/count", &[Read], Access::Token, IRREVOCABLE_LEASES),
 ];
 

@@ -23,7 +23,7 @@ pub struct EngineRoute {
     pub path: &'static str,
     /// The operations that this route handles. Several routes can have the same path.
     pub operations: &'static [Operation],
-    /// Names of the request fields. The response warns about others.
+    /// Names of the request fields. A response with a body warns about others.
     pub fields: &'static [&'static str],
     /// More request fields, in a list that several routes share.
     pub common_fields: &'static [&'static str],
@@ -153,7 +153,11 @@ pub fn dispatch(
         return Err(txn.prepare(|txn| prepare(&request, txn)));
     }
     let answer = (route.handler)(&request, txn)?;
-    Ok(answer.with_warnings(route.field_warnings(&request)))
+    Ok(match answer {
+        // As in Vault, these warnings never turn the status 204 into 200. Clients depend on that.
+        ResponseBody::NoContent => answer,
+        answer => answer.with_warnings(route.field_warnings(&request)),
+    })
 }
 
 #[cfg(test)]

@@ -260,8 +260,7 @@ pub(crate) fn handle_lease_count(
             }
             all.quotas.sort_by(|a, b| a.name.cmp(&b.name));
             all.store(txn)?;
-            const KNOWN: &[&str] = &["inheritable", "max_leases", "name", "path", "role", "type"];
-            Ok(ResponseBody::NoContent.with_warnings(fields.unknown_warning(KNOWN)))
+            Ok(ResponseBody::NoContent)
         }
     }
 }

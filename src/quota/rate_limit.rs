@@ -267,18 +267,7 @@ pub(crate) fn handle_rate_limit(
             }
             limits.quotas.sort_by(|a, b| a.name.cmp(&b.name));
             limits.store(txn)?;
-            const KNOWN: &[&str] = &[
-                "block_interval",
-                "group_by",
-                "inheritable",
-                "interval",
-                "name",
-                "path",
-                "rate",
-                "role",
-                "type",
-            ];
-            Ok(ResponseBody::NoContent.with_warnings(fields.unknown_warning(KNOWN)))
+            Ok(ResponseBody::NoContent)
         }
     }
 }
@@ -298,6 +287,13 @@ fn parse_quota(
     };
     if fields.text("group_by")?.is_some_and(|by| !matches!(by.as_str(), "" | "ip")) {
         return Err(ApiError::invalid("'group_by' is invalid: only \"ip\" is supported"));
+    }
+    if fields.value("secondary_rate").is_some_and(|rate| rate != "")
+        && fields.number("secondary_rate")?.is_some_and(|rate| rate > 0.0)
+    {
+        return Err(ApiError::invalid(
+            "'secondary_rate' is not supported: requests are grouped by \"ip\" only",
+        ));
     }
     Ok(RateLimit {
         name: name.to_owned(),
