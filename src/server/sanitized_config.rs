@@ -2,7 +2,7 @@
 
 use serde_json::{Map, Value, json};
 
-use crate::config::{ListenerConfig, LogFormat, ServerConfig, StorageConfig};
+use crate::config::{ListenerConfig, LogFormat, SealStanza, SealStanzaKind, ServerConfig, StorageConfig};
 
 /// Returns the configuration as JSON, without secrets.
 /// New keys are omitted until they are added here, so that no secret is shown by mistake.
@@ -48,12 +48,29 @@ pub fn document(config: &ServerConfig, api_addr: &str, cluster_addr: &str) -> Ma
         "pid_file": config.pid_file.as_ref().map(|path| path.display().to_string()).unwrap_or_default(),
         "plugin_directory": "",
         "raw_storage_endpoint": false,
-        "seals": [{ "disabled": false, "type": "shamir" }],
+        "seals": seals(config),
         "storage": storage,
     });
     match document {
         Value::Object(map) => map,
         _ => Map::new(),
+    }
+}
+
+fn seals(config: &ServerConfig) -> Vec<Value> {
+    let shown = |seal: &SealStanza| {
+        let type_name = match seal.kind {
+            SealStanzaKind::Shamir => "shamir",
+            SealStanzaKind::Pkcs11(_) => "pkcs11",
+            SealStanzaKind::AwsKms(_) => "awskms",
+            SealStanzaKind::Transit(_) => "transit",
+            SealStanzaKind::File(_) => "file",
+        };
+        json!({ "disabled": seal.disabled, "name": seal.name, "type": type_name })
+    };
+    match config.seals.as_slice() {
+        [] => vec![json!({ "disabled": false, "type": "shamir" })],
+        seals => seals.iter().map(shown).collect(),
     }
 }
 
@@ -96,12 +113,14 @@ mod tests {
             }
             listener "tcp" { address = "127.0.0.1:8200" tls_disable = true }
             cluster_name = "c"
+            seal "transit" { address = "https://other:8200", token = "hunter2", key_name = "k", mount_path = "transit" }
         "#;
         std::fs::write(&file, text.replace(" tls_disable", "\ntls_disable")).unwrap();
         let config = crate::config::load(&[file]).unwrap();
         let shown = Value::Object(document(&config, "https://me:8200", "me:8201"));
         assert_eq!((&shown["cluster_name"], &shown["storage"]["type"]), (&"c".into(), &"raft".into()));
         assert_eq!(shown["listeners"][0]["config"]["address"], "127.0.0.1:8200");
+        assert_eq!(shown["seals"][0]["type"], "transit");
         assert!(!shown.to_string().contains("hunter2"));
     }
 }
