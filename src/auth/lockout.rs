@@ -1,14 +1,15 @@
 //! User lockout. By default, five failed logins within 15 minutes lock a user out for 15 minutes.
 //!
-//! The counts are replicated, so that they survive an election. The response to a login does not
-//! tell that its user is locked out. So unknown users need no counts. A record is written for them
-//! only because that takes time.
+//! The counts are replicated, so that they survive an election. The response to a login of userpass
+//! does not tell that its user is locked out. So unknown users need no counts. A record is written
+//! for them only because that takes time. For AppRole, the user is the role ID.
 
 use bincode::{Decode, Encode};
 use serde_json::{Map, Value, json};
 
 use crate::{
     barrier::MountId,
+    config::{LockoutConfig, UserLockouts},
     logical::{codec, error::ApiError, fields::Fields},
     secret::random_array,
     state::{
@@ -18,28 +19,9 @@ use crate::{
 };
 
 const CONFIG_PATH: [&str; 1] = ["lockout-config"];
-const MINUTES_15: u64 = 15 * 60;
 /// Number of records for failed logins of unknown users. Each login takes a random one, so that
 /// logins at the same time rarely conflict.
 const UNKNOWN_RECORDS: u16 = 4_096;
-
-/// The setting `user_lockout_config` of an auth mount.
-#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
-pub struct LockoutConfig {
-    /// Number of failed logins that lock a user out.
-    threshold: u32,
-    /// Duration of a lockout in seconds.
-    duration_s: u64,
-    /// Time in seconds after which failed logins no longer count.
-    reset_s: u64,
-    disabled: bool,
-}
-
-impl Default for LockoutConfig {
-    fn default() -> Self {
-        Self { threshold: 5, duration_s: MINUTES_15, reset_s: MINUTES_15, disabled: false }
-    }
-}
 
 impl LockoutConfig {
     /// The setting of a mount, if it was changed.
@@ -48,31 +30,34 @@ impl LockoutConfig {
         bytes.map(|bytes| codec::decode(&bytes)).transpose()
     }
 
-    fn load(mount: MountId, txn: &mut Transaction) -> Result<Self, ApiError> {
-        Self::stored(mount, txn).map(Option::unwrap_or_default)
-    }
-
     /// Changes the lockout settings of an auth mount. `sent` is its new `user_lockout_config`.
+    ///
+    /// `server` has the settings of the configuration file.
     ///
     /// # Errors
     /// [`ApiError::Invalid`] for an invalid setting.
-    pub fn tune(mount: MountId, sent: &Fields<'_>, txn: &mut Transaction) -> Result<(), ApiError> {
-        let mut config = Self::load(mount, txn)?;
-        // The CLI sends all settings. An empty text means no change.
+    pub fn tune(
+        mount: MountId,
+        sent: &Fields<'_>,
+        server: Self,
+        txn: &mut Transaction,
+    ) -> Result<(), ApiError> {
+        let mut config = Self::stored(mount, txn)?.unwrap_or(server);
+        // The CLI sends all settings. An empty text means no change. As in Vault, 0 is the setting
+        // of the server, and only `lockout_disable` switches the lockout off.
         let given = |name: &str| sent.value(name).is_some_and(|value| value.as_str() != Some(""));
         if given("lockout_threshold") {
-            let sent = sent.integer("lockout_threshold")?.and_then(|count| u32::try_from(count).ok());
-            config.threshold = sent
-                .filter(|count| *count > 0)
-                .ok_or_else(|| ApiError::invalid("\"lockout_threshold\" must be a number above 0"))?;
+            config.threshold = match sent.count("lockout_threshold")? {
+                0 => server.threshold,
+                count => u32::try_from(count).unwrap_or(u32::MAX),
+            };
         }
-        for (name, seconds) in [
-            ("lockout_duration", &mut config.duration_s),
-            ("lockout_counter_reset_duration", &mut config.reset_s),
+        for (name, seconds, default_s) in [
+            ("lockout_duration", &mut config.duration_s, server.duration_s),
+            ("lockout_counter_reset_duration", &mut config.reset_s, server.reset_s),
         ] {
             if given(name) {
-                // 0 is the default, as in Vault. `lockout_disable` switches the lockout off.
-                *seconds = sent.ttl_s(name)?.filter(|sent| *sent > 0).unwrap_or(MINUTES_15);
+                *seconds = sent.ttl_s(name)?.filter(|sent| *sent > 0).unwrap_or(default_s);
             }
         }
         config.disabled = sent.flag("lockout_disable")?.unwrap_or(config.disabled);
@@ -113,14 +98,22 @@ pub(super) struct FailedLogins {
 
 impl FailedLogins {
     /// Reads the failed logins of the user `name`. `is_known` is whether the user exists.
-    pub fn load(mount: MountId, name: &str, is_known: bool, txn: &mut Transaction) -> Result<Self, ApiError> {
+    ///
+    /// `server` has the settings of the configuration file.
+    pub fn load(
+        mount: MountId,
+        name: &str,
+        is_known: bool,
+        server: LockoutConfig,
+        txn: &mut Transaction,
+    ) -> Result<Self, ApiError> {
         let record = match is_known {
             true => format!("user:{name}"),
             false => format!("unknown:{}", u16::from_be_bytes(random_array()) % UNKNOWN_RECORDS),
         };
         let bytes = txn.get(mount, &["lockout", &record], kind::ENGINE)?;
         let failures = bytes.map(|bytes| codec::decode(&bytes)).transpose()?;
-        Ok(Self { mount, record, failures, config: LockoutConfig::load(mount, txn)? })
+        Ok(Self { mount, record, failures, config: LockoutConfig::stored(mount, txn)?.unwrap_or(server) })
     }
 
     /// Whether the user is locked out at the time `now_ms`.
@@ -131,6 +124,11 @@ impl FailedLogins {
     fn locks(&self, failures: &Failures, now_ms: u64) -> bool {
         failures.count >= self.config.threshold
             && !has_passed(failures.latest_ms, self.config.duration_s, now_ms)
+    }
+
+    /// Whether lockouts are switched off.
+    pub fn is_disabled(&self) -> bool {
+        self.config.disabled
     }
 
     /// Counts a failed login, which can lock the user out.
@@ -169,12 +167,16 @@ fn has_passed(from_ms: u64, seconds: u64, now_ms: u64) -> bool {
 }
 
 /// Names of the users of a mount that are locked out.
-fn locked_users_of(mount: MountId, txn: &mut Transaction) -> Result<Vec<String>, ApiError> {
+fn locked_users_of(
+    mount: MountId,
+    server: LockoutConfig,
+    txn: &mut Transaction,
+) -> Result<Vec<String>, ApiError> {
     let now_ms = txn.now_ms();
     let mut locked = Vec::new();
     for name in txn.list(mount, &["lockout"])? {
         let Some(user) = name.name.strip_prefix("user:") else { continue };
-        if FailedLogins::load(mount, user, true, txn)?.is_locked(now_ms) {
+        if FailedLogins::load(mount, user, true, server, txn)?.is_locked(now_ms) {
             locked.push(user.to_owned());
         }
     }
@@ -187,11 +189,12 @@ fn locked_users_of(mount: MountId, txn: &mut Transaction) -> Result<Vec<String>,
 /// When they cannot be read.
 pub fn locked_users<'m>(
     mounts: impl Iterator<Item = &'m MountEntry>,
+    server: &UserLockouts,
     txn: &mut Transaction,
 ) -> Result<Map<String, Value>, ApiError> {
     let (mut accessors, mut total) = (Vec::new(), 0);
     for mount in mounts {
-        let names = locked_users_of(mount.id, txn)?;
+        let names = locked_users_of(mount.id, server.of(&mount.engine), txn)?;
         if !names.is_empty() {
             total += names.len();
             accessors.push(json!({
@@ -213,5 +216,5 @@ pub fn locked_users<'m>(
 /// # Errors
 /// When the state cannot be read.
 pub fn unlock(mount: MountId, name: &str, txn: &mut Transaction) -> Result<(), ApiError> {
-    FailedLogins::load(mount, name, true, txn)?.reset(txn)
+    FailedLogins::load(mount, name, true, LockoutConfig::default(), txn)?.reset(txn)
 }

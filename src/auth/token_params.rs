@@ -6,7 +6,7 @@ use serde_json::{Map, Value};
 use crate::{
     config::IpRange,
     engines::EngineRequest,
-    logical::{error::ApiError, fields::Fields},
+    logical::{client_address::without_host_masks, error::ApiError, fields::Fields},
     policy::FORMER_NAMES,
     token::{TokenRecord, TokenRequest, TokenType, normalize_policies},
 };
@@ -54,10 +54,11 @@ pub struct TokenParams {
     pub num_uses: u64,
     /// `default`, `service`, `batch`, `default-service` or `default-batch`. Empty is `default`.
     pub token_type: String,
-    /// Deprecated field names that the client has used, such as `ttl` instead of `token_ttl`.
+    /// Field names that the client has used, and that change how the role is shown.
     ///
-    /// A read of the role shows these fields under both names.
-    pub old_names: Vec<String>,
+    /// A field with a deprecated name, such as `ttl` for `token_ttl`, is shown under both names.
+    /// See also [`TokenParams::list_json`].
+    pub used_names: Vec<String>,
 }
 
 const TYPES: [&str; 6] = ["", "default", "service", "batch", "default-service", "default-batch"];
@@ -86,10 +87,10 @@ impl TokenParams {
     pub fn change(&mut self, fields: &Fields<'_>) -> Result<(), ApiError> {
         for (new, old) in FORMER_NAMES {
             let (has_new, has_old) = (fields.value(new).is_some(), fields.value(old).is_some());
-            if has_new {
-                self.old_names.retain(|name| name != old);
-            } else if has_old && !self.old_names.iter().any(|name| name == old) {
-                self.old_names.push(old.to_owned());
+            if has_old {
+                self.mark_used(old);
+            } else if has_new {
+                self.used_names.retain(|name| name != old);
             }
             let name = if has_new || !has_old { new } else { old };
             match new {
@@ -101,7 +102,11 @@ impl TokenParams {
                         self.policies = policies;
                     }
                 }
-                _ => self.bound_cidrs = cidrs(fields, name)?.unwrap_or(std::mem::take(&mut self.bound_cidrs)),
+                _ => {
+                    if let Some(ranges) = cidrs(fields, name)? {
+                        self.bound_cidrs = without_host_masks(&ranges);
+                    }
+                }
             }
         }
         self.explicit_max_ttl_s = fields.ttl_s("token_explicit_max_ttl")?.unwrap_or(self.explicit_max_ttl_s);
@@ -132,6 +137,22 @@ impl TokenParams {
         Ok(())
     }
 
+    /// Records that the client has sent the field `name`.
+    pub fn mark_used(&mut self, name: &str) {
+        if !self.is_used(name) {
+            self.used_names.push(name.to_owned());
+        }
+    }
+
+    fn is_used(&self, name: &str) -> bool {
+        self.used_names.iter().any(|used| used == name)
+    }
+
+    /// Returns the list `name` of a role as Vault shows it: null if the client has never sent it.
+    pub fn list_json(&self, name: &str, list: &[String]) -> Value {
+        if list.is_empty() && !self.is_used(name) { Value::Null } else { list.into() }
+    }
+
     /// Adds the `token_*` fields to the JSON response to a read of the role.
     pub fn add_to(&self, data: &mut Map<String, Value>) {
         let kind = if self.token_type.is_empty() { "default" } else { &self.token_type };
@@ -148,7 +169,8 @@ impl TokenParams {
         ];
         for (name, value) in fields {
             let old = FORMER_NAMES.iter().find(|(new, _)| *new == name).map(|(_, old)| *old);
-            if let Some(old) = old.filter(|old| self.old_names.iter().any(|name| name == old)) {
+            let is_empty = value.as_u64() == Some(0) || value.as_array().is_some_and(Vec::is_empty);
+            if let Some(old) = old.filter(|old| self.is_used(old) && !is_empty) {
                 data.insert(old.to_owned(), value.clone());
             }
             data.insert(name.to_owned(), value);
@@ -171,8 +193,8 @@ impl TokenParams {
             ttl_s: self.ttl_s,
             max_ttl_s: self.max_ttl_s,
             explicit_max_ttl_s: self.explicit_max_ttl_s,
-            period_s: if batch { 0 } else { self.period_s },
-            num_uses: if batch { 0 } else { self.num_uses },
+            period_s: self.period_s,
+            num_uses: self.num_uses,
             bound_cidrs: self.bound_cidrs.clone(),
             mount: Some(login.mount.id),
             role: role.to_owned(),

@@ -37,6 +37,7 @@ mod telemetry;
 mod template;
 #[cfg(test)]
 mod tests;
+mod user_lockout;
 mod value;
 
 use std::path::PathBuf;
@@ -64,6 +65,7 @@ pub use server::{
 pub use service_registration::PodConfig;
 pub use storage::{ClientKeyPem, RaftStorageConfig, RetryJoin, StorageConfig};
 pub use telemetry::TelemetryConfig;
+pub use user_lockout::{LockoutConfig, UserLockouts};
 pub use value::parse_duration;
 
 /// Loads configuration files and directories as one configuration.

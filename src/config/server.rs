@@ -12,6 +12,7 @@ use super::section::{Entry, KeySupport, Keys, Section, printable};
 use super::service_registration::{self, PodConfig};
 use super::storage::{self, StorageBlock, StorageConfig};
 use super::telemetry::{self, TelemetryConfig};
+use super::user_lockout::{self, UserLockouts};
 
 use KeySupport::{NotNeeded, NotYet, Supported, Unenforced};
 
@@ -48,6 +49,8 @@ pub struct ServerConfig {
     pub default_lease_ttl_s: u64,
     /// Maximum TTL of tokens and leases in seconds.
     pub max_lease_ttl_s: u64,
+    /// The `user_lockout` blocks.
+    pub user_lockouts: UserLockouts,
     /// Time limit for a request.
     pub default_max_request_duration: Duration,
     /// Whether to enable the web interface. Keystead does not have one.
@@ -257,6 +260,7 @@ impl ServerConfig {
             log_rotation: LogRotation::default(),
             default_lease_ttl_s: DEFAULT_LEASE_TTL_S,
             max_lease_ttl_s: DEFAULT_LEASE_TTL_S,
+            user_lockouts: UserLockouts::default(),
             default_max_request_duration: DEFAULT_MAX_REQUEST_DURATION,
             ui: false,
             linearizable_reads: LinearizableReads::Lease,
@@ -343,7 +347,7 @@ pub(super) const KEYS: Keys = &[
     ("plugin_file_uid", NotYet),
     ("plugin_file_permissions", NotYet),
     ("plugin", NotYet),
-    ("user_lockout", NotYet),
+    ("user_lockout", Supported),
     ("service_registration", Supported),
     ("entropy", NotNeeded("random data of the seals are always used for new keys")),
     ("kms_library", NotYet),
@@ -415,6 +419,7 @@ fn read_entries(
     config.pid_file = section.string("pid_file")?.map(PathBuf::from);
     config.telemetry = telemetry::read(&section, warnings)?;
     config.pod = service_registration::read(&section, env, warnings)?;
+    config.user_lockouts = user_lockout::read(&section, warnings)?;
     read_logging(&section, &mut config, warnings)?;
     read_limits(&section, &mut config)?;
     read_switches(&section, &mut config, warnings)?;

@@ -344,9 +344,23 @@ fn key_without_effect_is_a_warning() {
 
 #[test]
 fn block_without_effect_is_one_warning() {
-    let config = config(&with_top("user_lockout \"all\" {\n lockout_duration = \"10m\"\n}\n"));
+    let config = config(&with_top("kms_library \"pkcs11\" {\n name = \"a\"\n}\n"));
     let keys: Vec<_> = config.warnings.iter().map(|warning| warning.key.as_str()).collect();
-    assert_eq!(keys, ["user_lockout"]);
+    assert_eq!(keys, ["kms_library"]);
+}
+
+#[test]
+fn lockout_of_a_method_takes_precedence_over_all() {
+    let config = config(&with_top(
+        r#"user_lockout "userpass" { lockout_threshold = "2" }
+           user_lockout "approle" { disable_lockout = "true" }
+           user_lockout "all" { lockout_threshold = 9, lockout_duration = "10m", lockout_counter_reset = 60 }
+        "#,
+    ));
+    let all = super::LockoutConfig { threshold: 9, duration_s: 600, reset_s: 60, disabled: false };
+    assert_eq!(config.user_lockouts.of("userpass"), super::LockoutConfig { threshold: 2, ..all });
+    assert_eq!(config.user_lockouts.of("approle"), super::LockoutConfig { disabled: true, ..all });
+    assert!(config.warnings.is_empty());
 }
 
 #[test]

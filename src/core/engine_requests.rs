@@ -41,6 +41,7 @@ pub(super) fn run_engine(call: &Call<'_>, txn: &mut Transaction) -> Result<Respo
     }
     let mut engine_request = EngineRequest::new(request, rest, mount, core.lease_limits(), unsealed);
     engine_request.caller = caller;
+    engine_request.lockout = core.settings.user_lockouts.of(&mount.engine);
     engine.handle(&engine_request, txn)
 }
 

@@ -128,7 +128,8 @@ impl Core {
 
     fn role_of_login(&self, request: &Request) -> Result<Option<String>, ApiError> {
         let (unsealed, replica) = self.open()?;
-        let mut txn = Transaction::new(Arc::clone(&unsealed.barrier), replica.state(), 0);
+        let mut txn =
+            Transaction::new(Arc::clone(&unsealed.barrier), replica.state(), replica.cluster_time_ms());
         let mounts = self.mounts.table(&unsealed.barrier, &mut txn)?;
         match mounts.route(request.path.as_str()) {
             Some((mount, path)) if registry::is_login(mount, path, request.operation) => {

@@ -4,7 +4,11 @@ use std::time::Duration;
 
 use keystead_storage::LogEngineName;
 
-use crate::{audit::AllowedDevices, config::UnauthenticatedAccess, state::mounts::DEFAULT_LEASE_TTL_S};
+use crate::{
+    audit::AllowedDevices,
+    config::{UnauthenticatedAccess, UserLockouts},
+    state::mounts::DEFAULT_LEASE_TTL_S,
+};
 
 /// The storage type of clusters, as in the configuration file.
 pub(super) const RAFT: &str = "raft";
@@ -25,6 +29,8 @@ pub struct Settings {
     pub default_lease_ttl_s: u64,
     /// Maximum lease time in seconds.
     pub max_lease_ttl_s: u64,
+    /// Lockout settings of auth methods that were not tuned.
+    pub user_lockouts: UserLockouts,
     /// Storage type: `raft`, or one for a single node.
     pub storage_type: &'static str,
     /// Engine of the Raft log of this node.
@@ -49,6 +55,7 @@ impl Default for Settings {
             forward_deadline: Duration::from_secs(60),
             default_lease_ttl_s: DEFAULT_LEASE_TTL_S,
             max_lease_ttl_s: DEFAULT_LEASE_TTL_S,
+            user_lockouts: UserLockouts::default(),
             storage_type: RAFT,
             log_engine: LogEngineName::default(),
             node_id: String::new(),

@@ -11,7 +11,8 @@ use super::{
     route::{Access, Action, Call, FieldType, FieldTypes, Route, route},
 };
 use crate::{
-    auth::lockout::{self, LockoutConfig},
+    auth::lockout,
+    config::LockoutConfig,
     engines::{mount_settings, registry},
     lease::{restore_method, revoke_below, revoke_method},
     logical::{
@@ -50,8 +51,8 @@ const MOUNT_FIELDS: FieldTypes = &[
             "token_type",
         ],
     ),
-    (FieldType::Boolean, &["local", "seal_wrap", "external_entropy_access"]),
-    (FieldType::Object, &["config", "options"]),
+    (FieldType::Boolean, &["local", "seal_wrap", "external_entropy_access", "trim_request_trailing_slashes"]),
+    (FieldType::Object, &["config", "options", "user_lockout_config"]),
     (
         FieldType::Array,
         &[
@@ -59,6 +60,8 @@ const MOUNT_FIELDS: FieldTypes = &[
             "audit_non_hmac_response_keys",
             "passthrough_request_headers",
             "allowed_response_headers",
+            "allowed_managed_keys",
+            "delegated_auth_accessors",
         ],
     ),
 ];
@@ -69,7 +72,7 @@ pub(super) const ROUTES: &[Route] = &[
     route("sys/mounts/*", &[Read], Access::Token, Action::Read(engine)).only_fields(&[]),
     route("sys/mounts/*", &[Update, Delete], Access::Token, Action::Write(engine)).fields(MOUNT_FIELDS),
     route("sys/auth", &[Read], Access::Token, Action::Read(list_auth_methods)).only_fields(&[]),
-    route("sys/auth/*", &[Read], Access::Token, Action::Read(auth_method)).only_fields(&[]),
+    route("sys/auth/*", &[Read], Access::Sudo, Action::Read(auth_method)).only_fields(&[]),
     route("sys/auth/*", &[Update, Delete], Access::Sudo, Action::Write(auth_method)).fields(MOUNT_FIELDS),
     route("sys/removed-mounts", &[Read], Access::Sudo, Action::Read(removed_mounts)),
     route("sys/removed-mounts/restore", &[Update], Access::Sudo, Action::Write(removed_mounts))
@@ -144,7 +147,8 @@ fn locked_users(call: &Call<'_>, txn: &mut Transaction) -> Result<ResponseBody, 
     let below = call.path_below("sys/locked-users");
     let table = call.core.mounts.table(&call.unsealed.barrier, txn)?;
     if below.is_empty() {
-        let shown = lockout::locked_users(table.auth_methods().filter(|mount| has_lockout(mount)), txn)?;
+        let mounts = table.auth_methods().filter(|mount| has_lockout(mount));
+        let shown = lockout::locked_users(mounts, &call.core.settings.user_lockouts, txn)?;
         return Ok(ResponseBody::data(shown));
     }
     let Some((accessor, name)) = below.split_once("/unlock/") else {
@@ -218,7 +222,7 @@ impl Core {
                 if let (Some(mount), Some(sent)) =
                     (table.at(path), Fields(&request.data).object("user_lockout_config")?)
                 {
-                    tune_lockout(mount, &Fields(sent), txn)?;
+                    self.tune_lockout(mount, &Fields(sent), txn)?;
                 }
                 table.store(txn)?;
                 Ok(ResponseBody::NoContent)
@@ -255,7 +259,7 @@ impl Core {
                 if let Some(sent) =
                     config.map_or(Ok(None), |config| Fields(config).object("user_lockout_config"))?
                 {
-                    tune_lockout(&mount, &Fields(sent), txn)?;
+                    self.tune_lockout(&mount, &Fields(sent), txn)?;
                 }
                 table.enable(mount)?;
                 table.store(txn)?;
@@ -276,6 +280,23 @@ impl Core {
                 Ok(ResponseBody::NoContent)
             }
             _ => Err(ApiError::UnsupportedOperation { authenticated: true }),
+        }
+    }
+
+    /// Changes the setting `user_lockout_config`.
+    fn tune_lockout(
+        &self,
+        mount: &MountEntry,
+        sent: &Fields<'_>,
+        txn: &mut Transaction,
+    ) -> Result<(), ApiError> {
+        match has_lockout(mount) {
+            _ if sent.0.is_empty() => Ok(()),
+            true => LockoutConfig::tune(mount.id, sent, self.settings.user_lockouts.of(&mount.engine), txn),
+            false => Err(ApiError::invalid(format!(
+                "tuning of user lockout configuration for auth type \"{}\" not allowed",
+                mount.type_name
+            ))),
         }
     }
 
@@ -361,18 +382,6 @@ impl Core {
 
 fn has_lockout(mount: &MountEntry) -> bool {
     registry::auth_method(mount).is_some_and(|method| method.has_lockout())
-}
-
-/// Changes the setting `user_lockout_config`.
-fn tune_lockout(mount: &MountEntry, sent: &Fields<'_>, txn: &mut Transaction) -> Result<(), ApiError> {
-    match has_lockout(mount) {
-        _ if sent.0.is_empty() => Ok(()),
-        true => LockoutConfig::tune(mount.id, sent, txn),
-        false => Err(ApiError::invalid(format!(
-            "tuning of user lockout configuration for auth type \"{}\" not allowed",
-            mount.type_name
-        ))),
-    }
 }
 
 /// Moves a mount. A record keeps the result for `sys/remount/status`.

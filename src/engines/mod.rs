@@ -29,6 +29,7 @@ use serde::Serialize;
 
 pub use self::route::{ANY_FIELDS, EngineRoute, route};
 use crate::{
+    config::LockoutConfig,
     logical::{
         error::ApiError,
         fields::Fields,
@@ -121,6 +122,8 @@ pub struct EngineRequest<'a> {
     pub unsealed: &'a Unsealed,
     /// Token of the client. `None` for logins.
     pub caller: Option<&'a TokenRecord>,
+    /// Lockout settings of the configuration file, which apply unless the mount was tuned.
+    pub lockout: LockoutConfig,
     /// Path of the route that handles the request.
     route: &'static str,
 }
@@ -135,7 +138,16 @@ impl<'a> EngineRequest<'a> {
         unsealed: &'a Unsealed,
     ) -> Self {
         let limits = mount.lease_limits(server_limits);
-        Self { original, path, mount, limits, unsealed, caller: None, route: "" }
+        Self {
+            original,
+            path,
+            mount,
+            limits,
+            unsealed,
+            caller: None,
+            lockout: LockoutConfig::default(),
+            route: "",
+        }
     }
 
     /// Returns the operation of the request.

@@ -128,6 +128,11 @@ impl<'a> Fields<'a> {
         }
     }
 
+    /// Returns a copy of the fields with these names.
+    pub fn only(&self, names: &[&str]) -> Map<String, Value> {
+        names.iter().filter_map(|name| Some(((*name).to_owned(), self.value(name)?.clone()))).collect()
+    }
+
     /// Returns a warning that lists the request's fields that are not in `known`.
     ///
     /// Empty if there are none.

@@ -179,6 +179,7 @@ impl Server {
         let settings = Settings {
             default_lease_ttl_s: config.default_lease_ttl_s,
             max_lease_ttl_s: config.max_lease_ttl_s,
+            user_lockouts: config.user_lockouts,
             storage_type: kind,
             log_engine,
             node_id: audit_name,

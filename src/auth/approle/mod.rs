@@ -6,13 +6,13 @@ mod secret_id;
 #[cfg(test)]
 mod tests;
 
-use self::role::Role;
-use super::{AuthMethod, login_response, token_params::TOKEN_FIELDS};
+use self::{role::Role, secret_id::SecretId};
+use super::{AuthMethod, lockout::FailedLogins, login_response, token_params::TOKEN_FIELDS};
 use crate::{
     barrier::MountId,
     engines::{ANY_FIELDS, Description, Engine, EngineRequest, route},
     logical::{
-        client_address::matches_cidrs,
+        client_address::{matches_cidrs, without_host_masks},
         error::ApiError,
         path::segments,
         request::Operation::{Delete, List, Read, Update},
@@ -122,6 +122,10 @@ impl AuthMethod for AppRole {
         }
     }
 
+    fn has_lockout(&self) -> bool {
+        true
+    }
+
     fn expire(&self, mount: MountId, record: &[String], txn: &mut Transaction) -> Result<(), ApiError> {
         secret_id::expire(mount, record, txn)
     }
@@ -139,15 +143,10 @@ fn login(request: &EngineRequest<'_>, txn: &mut Transaction) -> Result<ResponseB
     let address = request.original.client_address.as_str();
     let mut token = role.token.token_request(&role.name, request);
     if role.bind_secret_id {
-        let secret_id = text("secret_id")?;
-        if secret_id.is_empty() {
-            return Err(ApiError::invalid("missing secret_id"));
-        }
-        let secret_id = secret_id::use_for_login(&role, &secret_id, request, txn)?
-            .ok_or_else(|| ApiError::invalid("invalid role or secret ID"))?;
+        let secret_id = check_secret_id(&role, &text("secret_id")?, request, txn)?;
         token.meta = secret_id.metadata;
         if !secret_id.token_cidrs.is_empty() {
-            token.bound_cidrs = secret_id.token_cidrs;
+            token.bound_cidrs = without_host_masks(&secret_id.token_cidrs);
         }
     }
     if !matches_cidrs(&role.secret_id_bound_cidrs, address) {
@@ -158,6 +157,33 @@ fn login(request: &EngineRequest<'_>, txn: &mut Transaction) -> Result<ResponseB
     }
     token.meta.insert("role_name".to_owned(), role.name);
     login_response(request, token, txn)
+}
+
+/// Checks the secret ID of a login. Wrong ones count towards the lockout of the role.
+fn check_secret_id(
+    role: &Role,
+    secret: &str,
+    request: &EngineRequest<'_>,
+    txn: &mut Transaction,
+) -> Result<SecretId, ApiError> {
+    if secret.is_empty() {
+        return Err(ApiError::invalid("missing secret_id"));
+    }
+    let failed_logins =
+        FailedLogins::load(request.mount.id, &role.lockout_name(), true, request.lockout, txn)?;
+    if failed_logins.is_locked(txn.now_ms()) {
+        return Err(ApiError::unauthenticated());
+    }
+    let Some(found) = secret_id::use_for_login(role, secret, request, txn)? else {
+        // Unknown role IDs are not counted, so that clients without credentials store nothing.
+        if !role.name.is_empty() && !failed_logins.is_disabled() {
+            failed_logins.add(txn)?;
+            txn.keep_writes();
+        }
+        return Err(ApiError::invalid("invalid role or secret ID"));
+    };
+    failed_logins.reset(txn)?;
+    Ok(found)
 }
 
 fn tidy(_request: &EngineRequest<'_>, _txn: &mut Transaction) -> Result<ResponseBody, ApiError> {

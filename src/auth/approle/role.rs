@@ -4,7 +4,11 @@ use bincode::{Decode, Encode};
 use serde_json::{Map, Value};
 
 use crate::{
-    auth::token_params::{TokenParams, cidrs},
+    auth::{
+        lockout,
+        token_params::{TokenParams, cidrs},
+        userpass::canonical_username,
+    },
     barrier::MountId,
     engines::{EngineRequest, list_response},
     logical::{
@@ -25,7 +29,7 @@ pub const FIELDS: &[&str] = &[
 ];
 
 /// Paths below a role at which one field is read and written, and the field.
-const FIELD_PATHS: [(&str, &str); 13] = [
+const FIELD_PATHS: [(&str, &str); 12] = [
     ("bind-secret-id", "bind_secret_id"),
     ("bound-cidr-list", "bound_cidr_list"),
     ("local-secret-ids", "local_secret_ids"),
@@ -37,9 +41,11 @@ const FIELD_PATHS: [(&str, &str); 13] = [
     ("token-bound-cidrs", "token_bound_cidrs"),
     ("token-max-ttl", "token_max_ttl"),
     ("token-num-uses", "token_num_uses"),
-    ("token-period", "token_period"),
     ("token-ttl", "token_ttl"),
 ];
+
+/// Maximum number of characters of a role ID in the name of its count of failed logins.
+const MAX_LOCKOUT_NAME_CHARS: usize = 256;
 
 /// An AppRole role: which secret IDs can log in, and the settings of the tokens.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
@@ -103,12 +109,19 @@ impl Role {
         hex::encode(self.uid)
     }
 
+    /// Name of the role in `sys/locked-users`: its role ID, in the form that unlocks a user.
+    pub fn lockout_name(&self) -> String {
+        let start: String = self.role_id.chars().take(MAX_LOCKOUT_NAME_CHARS).collect();
+        canonical_username(&start).unwrap_or(start)
+    }
+
     fn change(&mut self, fields: &Fields<'_>) -> Result<(), ApiError> {
         self.token.change(fields)?;
         self.bind_secret_id = fields.flag("bind_secret_id")?.unwrap_or(self.bind_secret_id);
         for name in ["bound_cidr_list", "secret_id_bound_cidrs"] {
             if let Some(ranges) = cidrs(fields, name)? {
                 self.secret_id_bound_cidrs = ranges;
+                self.token.mark_used("secret_id_bound_cidrs");
             }
         }
         if let Some(uses) = fields.integer("secret_id_num_uses")? {
@@ -121,10 +134,7 @@ impl Role {
     }
 
     fn to_json(&self) -> Map<String, Value> {
-        let ranges = match self.secret_id_bound_cidrs.as_slice() {
-            [] => Value::Null,
-            ranges => ranges.to_vec().into(),
-        };
+        let ranges = self.token.list_json("secret_id_bound_cidrs", &self.secret_id_bound_cidrs);
         let mut data = Map::from_iter([
             ("bind_secret_id".to_owned(), self.bind_secret_id.into()),
             ("local_secret_ids".to_owned(), self.local_secret_ids.into()),
@@ -166,6 +176,7 @@ impl Role {
         }
         if role_id != self.role_id {
             txn.delete(mount, &["role-id", &index_name(&self.role_id, request)?])?;
+            lockout::unlock(mount, &self.lockout_name(), txn)?;
         }
         self.role_id = role_id;
         txn.put(mount, &["role-id", &new], kind::ENGINE, codec::encode(&self.name)?)
@@ -218,7 +229,12 @@ pub(super) fn write(request: &EngineRequest<'_>, txn: &mut Transaction) -> Resul
         role.set_role_id(role_id, request, txn)?;
     }
     role.store(request.mount.id, txn)?;
-    Ok(ResponseBody::NoContent)
+    let warning = (role.token.max_ttl_s > request.limits.max_s).then(|| {
+        "token_max_ttl is greater than the backend mount's maximum TTL value; issued tokens' max TTL value \
+         will be truncated"
+            .to_owned()
+    });
+    Ok(ResponseBody::NoContent.with_warnings(warning.into_iter().collect()))
 }
 
 /// Deletes a role, its role ID and its secret IDs.
@@ -227,6 +243,7 @@ pub(super) fn delete(request: &EngineRequest<'_>, txn: &mut Transaction) -> Resu
     let mount = request.mount.id;
     txn.delete(mount, &["role", &role.name])?;
     txn.delete(mount, &["role-id", &index_name(&role.role_id, request)?])?;
+    lockout::unlock(mount, &role.lockout_name(), txn)?;
     // Its secret IDs are unusable from now on. The garbage collection deletes them.
     txn.put(mount, &["deleted", &role.folder()], kind::ENGINE, vec![1])?;
     Ok(ResponseBody::NoContent)
@@ -287,10 +304,11 @@ pub(super) fn write_field(
     let (field, _) = field(request)?;
     let mut role = role_in_path(request, txn)?;
     let path_name = request.param("field").replace('-', "_");
-    let data = &request.original.data;
-    let value = data.get(&path_name).or_else(|| data.get(field)).cloned();
-    let value = value.ok_or_else(|| ApiError::invalid(format!("missing {path_name}")))?;
-    role.change(&Fields(&Map::from_iter([(field.to_owned(), value)])))?;
+    let sent = request.fields().only(&[&path_name, field]);
+    if sent.is_empty() {
+        return Err(ApiError::invalid(format!("missing {path_name}")));
+    }
+    role.change(&Fields(&sent))?;
     role.store(request.mount.id, txn)?;
     Ok(ResponseBody::NoContent)
 }

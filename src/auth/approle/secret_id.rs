@@ -212,7 +212,9 @@ fn create(
     let fields = request.fields();
     let mount = request.mount.id;
     let now_ms = txn.now_ms();
-    let (num_uses, ttl_s) = (uses(&fields, role)?, ttl(&fields, role)?);
+    let num_uses = uses(&fields, role)?;
+    // As in Vault, the maximum of the mount does not limit a secret ID without a TTL.
+    let ttl_s = ttl(&fields, role)?.min(request.limits.max_s);
     let (cidrs, token_cidrs) = ranges(&fields, role)?;
     let secret_id = SecretId {
         accessor: uuid::random(),

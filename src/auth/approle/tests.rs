@@ -242,7 +242,7 @@ async fn fields_of_a_role_have_their_own_paths() {
             "secret_id_bound_cidrs",
             json!(["10.0.0.0/8"]),
             json!(["10.0.0.0/8"]),
-            Value::Null,
+            json!([]),
         ),
     ] {
         let path = format!("auth/approle/role/kes/{path}");

@@ -17,7 +17,7 @@ use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, pem::PemOb
 use serde_json::{Map, Value};
 use x509_parser::prelude::{CertificateRevocationList, FromDer, X509Certificate};
 
-use self::role::{Role, extension_texts};
+use self::role::{Role, common_name, extension_texts};
 use super::{AuthMethod, login_response, token_params::TOKEN_FIELDS};
 use crate::{
     barrier::MountId,
@@ -77,13 +77,21 @@ impl Engine for Cert {
 }
 
 impl AuthMethod for Cert {
-    /// The role if the client names one. Otherwise only the login itself can find it.
+    /// The role that the client names, or else the role that accepts its certificate.
     fn login_role(
         &self,
         login: &EngineRequest<'_>,
-        _txn: &mut Transaction,
+        txn: &mut Transaction,
     ) -> Result<Option<String>, ApiError> {
-        Ok(login.fields().text("name")?.map(|name| name.to_lowercase()))
+        let name = login.fields().text_or_empty("name")?;
+        if !name.is_empty() {
+            return Ok(Some(name.to_lowercase()));
+        }
+        match matching_role("", &client_certificates(login), login, txn) {
+            Ok(role) => Ok(Some(role.name)),
+            Err(ApiError::Invalid(_)) => Ok(None),
+            Err(error) => Err(error),
+        }
     }
 
     /// By default, the client must send the certificate of its login again.
@@ -133,7 +141,9 @@ fn read_config(request: &EngineRequest<'_>, txn: &mut Transaction) -> Result<Res
     Ok(ResponseBody::data(Map::from_iter([
         ("disable_binding".to_owned(), config.disable_binding.into()),
         ("enable_identity_alias_metadata".to_owned(), false.into()),
+        ("enable_metadata_on_failures".to_owned(), false.into()),
         ("ocsp_cache_size".to_owned(), 0.into()),
+        ("role_cache_size".to_owned(), 0.into()),
     ])))
 }
 
@@ -244,8 +254,8 @@ fn matching_role(
     for name in names {
         let Some(role) = Role::load(mount, &name, txn)? else { continue };
         match role.accepts(sent, &certificate, txn.now_ms(), &is_revoked) {
-            Ok(true) => return Ok(role),
-            Ok(false) | Err(ChainError::UnknownAuthority) => {}
+            Ok(true) if role.allows_organization(&certificate, mount, txn)? => return Ok(role),
+            Ok(_) | Err(ChainError::UnknownAuthority) => {}
             Err(error) => {
                 refused = ApiError::invalid(format!("failed to verify client's certificate: {error}"));
             }
@@ -258,8 +268,7 @@ fn matching_role(
 fn metadata(der: &[u8], role: &Role) -> BTreeMap<String, String> {
     let mut meta = BTreeMap::from([("cert_name".to_owned(), role.name.clone())]);
     let Ok((_, certificate)) = X509Certificate::from_der(der) else { return meta };
-    let common_name = certificate.subject().iter_common_name().next().and_then(|name| name.as_str().ok());
-    meta.insert("common_name".to_owned(), common_name.unwrap_or_default().to_owned());
+    meta.insert("common_name".to_owned(), common_name(&certificate).unwrap_or_default());
     meta.insert("serial_number".to_owned(), certificate.serial.to_string());
     let (mut subject, mut authority) = (String::new(), String::new());
     for extension in certificate.extensions() {

@@ -10,7 +10,7 @@ use x509_parser::{
 };
 
 use crate::{
-    auth::token_params::TokenParams,
+    auth::token_params::{TOKEN_FIELDS, TokenParams},
     barrier::MountId,
     engines::{EngineRequest, list_response},
     logical::{codec, error::ApiError, fields::Fields, glob::glob_matches, response::ResponseBody},
@@ -20,6 +20,10 @@ use crate::{
 /// Maximum number of certificates in one role.
 const MAX_CERTIFICATES: usize = 32;
 
+/// The field with patterns for the organizations (O) of the subject. It has a record of its own.
+const ORGANIZATIONS: &str = "allowed_organizations";
+const OCSP_SERVERS: &str = "ocsp_servers_override";
+
 /// The request fields of a role of the auth method cert, without the `token_*` fields.
 pub const FIELDS: &[&str] = &[
     "allowed_common_names",
@@ -28,9 +32,11 @@ pub const FIELDS: &[&str] = &[
     "allowed_metadata_extensions",
     "allowed_names",
     "allowed_organizational_units",
+    ORGANIZATIONS,
     "allowed_uri_sans",
     "certificate",
     "display_name",
+    "lease",
     "ocsp_enabled",
     "ocsp_fail_open",
     "ocsp_query_all_servers",
@@ -75,6 +81,35 @@ impl Role {
         bytes.map(|bytes| codec::decode(&bytes)).transpose()
     }
 
+    /// Reads the patterns for the organizations (O) of the subject. Empty for any.
+    fn organizations(&self, mount: MountId, txn: &mut Transaction) -> Result<Vec<String>, ApiError> {
+        let bytes = txn.get(mount, &[ORGANIZATIONS, &self.name], kind::ENGINE)?;
+        bytes.map_or(Ok(Vec::new()), |bytes| codec::decode(&bytes))
+    }
+
+    fn store_organizations(
+        &self,
+        patterns: Vec<String>,
+        mount: MountId,
+        txn: &mut Transaction,
+    ) -> Result<(), ApiError> {
+        let path = [ORGANIZATIONS, self.name.as_str()];
+        match patterns.is_empty() {
+            true => txn.delete(mount, &path),
+            false => txn.put(mount, &path, kind::ENGINE, codec::encode(&patterns)?),
+        }
+    }
+
+    /// Whether a certificate has an organization that the role allows.
+    pub fn allows_organization(
+        &self,
+        certificate: &X509Certificate<'_>,
+        mount: MountId,
+        txn: &mut Transaction,
+    ) -> Result<bool, ApiError> {
+        Ok(one_of(&self.organizations(mount, txn)?, &Names::of(certificate).organizations))
+    }
+
     /// Whether a client with the TLS certificate chain `sent` can log in with this role.
     ///
     /// `certificate` is the parsed first certificate of `sent`.
@@ -105,9 +140,6 @@ impl Role {
     /// Whether a certificate has the names and extensions that the role requires.
     fn allows_names(&self, certificate: &X509Certificate<'_>) -> bool {
         let names = Names::of(certificate);
-        let one_of = |allowed: &[String], found: &[String]| {
-            allowed.is_empty() || found.iter().any(|name| allowed.iter().any(|glob| glob_matches(glob, name)))
-        };
         let all_names: Vec<String> =
             [&names.common, &names.dns, &names.email].into_iter().flatten().cloned().collect();
         one_of(&self.allowed_names, &all_names)
@@ -120,7 +152,12 @@ impl Role {
     }
 
     fn change(&mut self, fields: &Fields<'_>) -> Result<(), ApiError> {
-        self.token.change(fields)?;
+        // `lease` is the oldest name of `token_ttl`.
+        let mut token_fields = fields.only(TOKEN_FIELDS);
+        if let Some(lease) = fields.value("lease") {
+            token_fields.entry("ttl").or_insert_with(|| lease.clone());
+        }
+        self.token.change(&Fields(&token_fields))?;
         if let Some(pem) = fields.text("certificate")?.filter(|pem| !pem.is_empty()) {
             let malformed = || ApiError::invalid("failed to parse certificate");
             let found = CertificateDer::pem_slice_iter(pem.as_bytes()).collect::<Result<Vec<_>, _>>();
@@ -159,13 +196,17 @@ impl Role {
         ] {
             if let Some(values) = fields.texts(name)? {
                 *list = values;
+                self.token.mark_used(name);
             }
         }
         if self.required_extensions.iter().any(|wanted| !wanted.contains(':')) {
             return Err(ApiError::invalid("required_extensions are written as oid:value"));
         }
         if let Some(name) = fields.text("display_name")? {
-            self.display_name = name;
+            self.display_name = if name.is_empty() { self.name.clone() } else { name };
+        }
+        if fields.value(OCSP_SERVERS).is_some() {
+            self.token.mark_used(OCSP_SERVERS);
         }
         for name in ["ocsp_enabled", "ocsp_fail_open", "ocsp_query_all_servers"] {
             if fields.flag(name)?.unwrap_or(false) {
@@ -175,11 +216,19 @@ impl Role {
         Ok(())
     }
 
-    fn to_json(&self) -> Map<String, Value> {
+    fn to_json(&self, organizations: &[String]) -> Map<String, Value> {
         let mut data = Map::from_iter([
             ("certificate".to_owned(), self.pem.clone().into()),
             ("display_name".to_owned(), self.display_name.clone().into()),
+            (ORGANIZATIONS.to_owned(), self.token.list_json(ORGANIZATIONS, organizations)),
+            // Vault's defaults. They have no effect without OCSP.
+            ("ocsp_ca_certificates".to_owned(), "".into()),
             ("ocsp_enabled".to_owned(), false.into()),
+            ("ocsp_fail_open".to_owned(), false.into()),
+            ("ocsp_max_retries".to_owned(), 4.into()),
+            ("ocsp_query_all_servers".to_owned(), false.into()),
+            (OCSP_SERVERS.to_owned(), self.token.list_json(OCSP_SERVERS, &[])),
+            ("ocsp_this_update_max_age".to_owned(), 0.into()),
         ]);
         for (name, list) in [
             ("allowed_names", &self.allowed_names),
@@ -191,7 +240,7 @@ impl Role {
             ("required_extensions", &self.required_extensions),
             ("allowed_metadata_extensions", &self.allowed_metadata_extensions),
         ] {
-            data.insert(name.to_owned(), list.clone().into());
+            data.insert(name.to_owned(), self.token.list_json(name, list));
         }
         self.token.add_to(&mut data);
         data
@@ -206,7 +255,7 @@ pub(super) fn list(request: &EngineRequest<'_>, txn: &mut Transaction) -> Result
 /// Returns the settings of a role.
 pub(super) fn read(request: &EngineRequest<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
     let role = Role::load(request.mount.id, request.param("name"), txn)?.ok_or(ApiError::NotFound)?;
-    Ok(ResponseBody::data(role.to_json()))
+    Ok(ResponseBody::data(role.to_json(&role.organizations(request.mount.id, txn)?)))
 }
 
 /// Creates or changes a role.
@@ -218,6 +267,10 @@ pub(super) fn write(request: &EngineRequest<'_>, txn: &mut Transaction) -> Resul
         ..Role::default()
     });
     role.change(&request.fields())?;
+    if let Some(patterns) = request.fields().texts(ORGANIZATIONS)? {
+        role.store_organizations(patterns, mount, txn)?;
+        role.token.mark_used(ORGANIZATIONS);
+    }
     txn.put(mount, &["cert", name], kind::ENGINE, codec::encode(&role)?)?;
     Ok(ResponseBody::NoContent)
 }
@@ -225,16 +278,28 @@ pub(super) fn write(request: &EngineRequest<'_>, txn: &mut Transaction) -> Resul
 /// Deletes a role.
 pub(super) fn delete(request: &EngineRequest<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
     let (mount, name) = (request.mount.id, request.param("name"));
-    if Role::load(mount, name, txn)?.is_some() {
+    if let Some(role) = Role::load(mount, name, txn)? {
+        role.store_organizations(Vec::new(), mount, txn)?;
         txn.delete(mount, &["cert", name])?;
     }
     Ok(ResponseBody::NoContent)
+}
+
+/// Whether one of the names matches one of the patterns, or there are no patterns.
+fn one_of(patterns: &[String], names: &[String]) -> bool {
+    patterns.is_empty() || names.iter().any(|name| patterns.iter().any(|glob| glob_matches(glob, name)))
+}
+
+/// Returns the common name (CN) of a certificate's subject. As in Vault, only the last one counts.
+pub(super) fn common_name(certificate: &X509Certificate<'_>) -> Option<String> {
+    certificate.subject().iter_common_name().last()?.as_str().ok().map(str::to_owned)
 }
 
 /// The names in a certificate.
 #[derive(Default)]
 struct Names {
     common: Vec<String>,
+    organizations: Vec<String>,
     units: Vec<String>,
     dns: Vec<String>,
     email: Vec<String>,
@@ -246,7 +311,9 @@ impl Names {
         let mut names = Self::default();
         let subject = certificate.subject();
         let texts = |found: Option<&str>| found.map(str::to_owned);
-        names.common = subject.iter_common_name().filter_map(|name| texts(name.as_str().ok())).collect();
+        names.common.extend(common_name(certificate));
+        names.organizations =
+            subject.iter_organization().filter_map(|name| texts(name.as_str().ok())).collect();
         names.units =
             subject.iter_organizational_unit().filter_map(|name| texts(name.as_str().ok())).collect();
         for extension in certificate.extensions() {

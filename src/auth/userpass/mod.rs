@@ -21,6 +21,7 @@ use crate::{
         client_address::matches_cidrs,
         codec,
         error::ApiError,
+        fields::Fields,
         path::segments,
         request::Operation::{Delete, List, Read, Update},
         response::ResponseBody,
@@ -34,6 +35,7 @@ use crate::{
 };
 
 const MAX_NAME_BYTES: usize = 256;
+const POLICY_FIELDS: &[&str] = &["policies", "token_policies"];
 
 /// The auth method userpass.
 pub struct Userpass;
@@ -52,7 +54,7 @@ static DESCRIPTION: Description = Description {
         route("users/{username}", &[Delete], &[], delete_user),
         route("users/{username}/password", &[Update], &["password", "password_hash"], write_password)
             .prepare(hash_password),
-        route("users/{username}/policies", &[Update], &[], write_policies).with_fields(TOKEN_FIELDS),
+        route("users/{username}/policies", &[Update], POLICY_FIELDS, write_policies),
     ],
 };
 
@@ -152,7 +154,7 @@ fn login(request: &EngineRequest<'_>, txn: &mut Transaction) -> Result<ResponseB
     let (mount, name) = (request.mount, username(request)?);
     let password_matches: bool = txn.prepared()?;
     let user = User::load(mount.id, name, txn)?;
-    let failed_logins = FailedLogins::load(mount.id, name, user.is_some(), txn)?;
+    let failed_logins = FailedLogins::load(mount.id, name, user.is_some(), request.lockout, txn)?;
     // An unknown user, a user who is locked out and a wrong password get the same response after
     // the same work. Otherwise the response would reveal which users exist, or that a password is
     // right although its user is locked out. The same holds for an address from which the user may
@@ -245,7 +247,7 @@ fn write_password(request: &EngineRequest<'_>, txn: &mut Transaction) -> Result<
 
 fn write_policies(request: &EngineRequest<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
     let mut user = existing_user(request, txn)?;
-    user.token.change(&request.fields())?;
+    user.token.change(&Fields(&request.fields().only(POLICY_FIELDS)))?;
     user.store(request.mount.id, username(request)?, txn)?;
     Ok(ResponseBody::NoContent)
 }

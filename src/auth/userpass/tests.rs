@@ -113,7 +113,7 @@ async fn lockout_can_be_configured_per_mount() {
     tune(json!({ "lockout_disable": true })).await.unwrap();
     fail(5).await;
     assert!(login(&node, "ana", "right").await.is_ok());
-    assert!(tune(json!({ "lockout_threshold": 0 })).await.is_err());
+    assert!(tune(json!({ "lockout_threshold": -1 })).await.is_err());
     let body = r#"{"type":"cert","config":{"user_lockout_config":{"lockout_disable":true}}}"#;
     assert!(node.write("sys/auth/cert", body).await.is_err(), "it has no lockout");
 }
