@@ -66,6 +66,8 @@ mod kv_tests;
 #[cfg(test)]
 mod page_tests;
 #[cfg(test)]
+mod restriction_tests;
+#[cfg(test)]
 mod sys_tests;
 #[cfg(test)]
 pub(crate) mod test_replica;

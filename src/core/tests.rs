@@ -132,7 +132,9 @@ async fn only_public_routes_work_without_a_token() {
                 continue;
             }
             for token in [None, Some("hvs.wrong"), Some("a\u{0}b"), Some("")] {
-                let mut request = request(*operation, &route.path.replace('*', "x/y"), "{}");
+                // `sys/wrapping/unwrap` needs a valid token in the header only for another one in the body.
+                let mut request =
+                    request(*operation, &route.path.replace('*', "x/y"), r#"{"token":"other"}"#);
                 request.token = token.map(|token| crate::secret::SecretString::new(token.to_owned()));
                 let result = node.core.handle(request).await.result;
                 let refused = match (route.access, token) {
