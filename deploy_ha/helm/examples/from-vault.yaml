@@ -4,7 +4,10 @@ global:
   tlsDisable: false
 injector:
   enabled: false
+ui:
+  enabled: true
 server:
+  updateStrategyType: OnDelete
   extraEnvironmentVars:
     VAULT_CACERT: /vault/userconfig/vault-ha-tls/vault.ca
   volumes:
@@ -52,17 +55,16 @@ server:
         }
         storage "raft" {
           path = "/vault/data"
-          # The long names, because Keystead refuses certificates for *.vault-internal.
           retry_join {
-            leader_api_addr = "https://vault-0.vault-internal.vault.svc.cluster.local:8200"
+            leader_api_addr = "https://vault-0.vault-internal:8200"
             leader_ca_cert_file = "/vault/userconfig/vault-ha-tls/vault.ca"
           }
           retry_join {
-            leader_api_addr = "https://vault-1.vault-internal.vault.svc.cluster.local:8200"
+            leader_api_addr = "https://vault-1.vault-internal:8200"
             leader_ca_cert_file = "/vault/userconfig/vault-ha-tls/vault.ca"
           }
           retry_join {
-            leader_api_addr = "https://vault-2.vault-internal.vault.svc.cluster.local:8200"
+            leader_api_addr = "https://vault-2.vault-internal:8200"
             leader_ca_cert_file = "/vault/userconfig/vault-ha-tls/vault.ca"
           }
         }
