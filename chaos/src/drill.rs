@@ -327,7 +327,8 @@ struct Exercise<'a> {
     drill: Drill,
     site: &'a Site,
     backup: Option<&'a Backup<'a>>,
-    /// It has no writers on the copy of a real vault, for which the drill has no token.
+    /// The writers. There are none on the copy of a real vault, because the drill has no token for
+    /// it.
     load: Load,
     /// When the writers were told to stop.
     load_stopped: Cell<Option<Duration>>,
@@ -524,7 +525,7 @@ impl<'a> Exercise<'a> {
         errors.find(|error| matches!(error, Error::Ended { .. }))
     }
 
-    /// Returns as soon as it is useless to wait: a node has ended, or writes do not resume.
+    /// Returns an error as soon as a node has ended, or writes do not resume.
     async fn watch(&self) -> Error {
         let patience = Duration::from_millis(self.measured.borrow().max_without_writes_ms.into()) + OVERTIME;
         loop {

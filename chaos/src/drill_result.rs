@@ -68,7 +68,7 @@ pub struct Measurement {
     pub snapshot: Option<RestoredSnapshot>,
     /// Number of acknowledged writes.
     pub acknowledged: usize,
-    /// Number of writes that failed. The drill does not repeat them, as a client would.
+    /// Number of writes that failed. A real client would repeat them; the drill does not.
     pub errors: usize,
     /// Time from the fault until all nodes work again. It includes the time in which the drill waits.
     pub recovered_ms: Option<u32>,

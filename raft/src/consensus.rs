@@ -83,7 +83,7 @@ impl Leadership {
     }
 
     /// Returns whether this node, which was the leader in `term`, no longer reaches a majority.
-    /// After an election it would know a later term.
+    /// If it had lost an election instead, it would know a later term.
     pub fn has_lost_quorum(&self, term: u64) -> bool {
         self.term == term && self.leader.is_none()
     }

@@ -223,7 +223,7 @@ impl Replica {
         let mut safety = assess(view, node_id)?;
         let serves = view.time_since_contact(id) <= AVAILABLE && !view.node_status(id).sealed;
         match tested {
-            // A refusal would prevent the upgrade of that member.
+            // The member has an earlier release. Refusing to stop it would prevent its upgrade.
             Err(CallError::Failed(why)) if why == UNKNOWN_METHOD => safety.warnings.push(format!(
                 "the release of {node_id} cannot test its seals on request; its last test may be a minute old"
             )),

@@ -28,10 +28,10 @@ use super::entry::push_hex;
 /// Start of a line's place in the chain.
 const LINK_START: &str = ",\"chain\":{";
 
-/// The format of a line's place in the chain.
+/// The format version of the field `chain` of a line.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Version {
-    /// Earlier releases wrote it.
+    /// The format of earlier releases. Its MAC does not cover whether the line has `after`.
     One,
     Two,
 }
@@ -323,8 +323,8 @@ pub struct Verifier {
 impl Verifier {
     /// Starts to verify the files of one node.
     ///
-    /// `devices` are all that had the same name, the oldest first. `allow_later_start` accepts that
-    /// log rotation has removed the oldest files.
+    /// `devices` are all audit devices that had the same path, the oldest first.
+    /// `allow_later_start` accepts that log rotation has removed the oldest files.
     #[must_use]
     pub fn new(devices: Vec<StoredDevice>, allow_later_start: bool) -> Self {
         let stored = devices.iter().flat_map(|device| device.heads.clone()).collect();

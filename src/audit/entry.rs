@@ -70,7 +70,8 @@ pub(super) fn push_hex(out: &mut String, bytes: &[u8]) {
 }
 
 impl DataLimit {
-    /// Whether a field is within the limit, which it reduces. `clear` makes its texts count, too.
+    /// Subtracts a field from the remaining limit, and returns whether it fits. With `clear`, its
+    /// values are recorded in plain text, so their length counts, too.
     fn take_field(&mut self, name: &str, value: &Value, clear: bool) -> bool {
         self.take_text(name) && self.take_value(value, clear)
     }
@@ -230,7 +231,7 @@ impl EntryFormatter<'_> {
         if self.config.clear_accessors { out.string(text) } else { self.text(out, text) }
     }
 
-    /// A text in plain that a client can influence.
+    /// Writes a text that a client can influence, without hashing it.
     ///
     /// Without a valid token, a long text is recorded as its start, `...` and the hash of the whole.
     fn plain(&self, out: &mut JsonText, context: &AuditContext, text: &str) {

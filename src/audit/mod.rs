@@ -50,7 +50,8 @@ use queue::Ack;
 
 /// How long a request waits until a device has written its entry.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum number of chain heads that one request stores. Its number of writes is limited.
+/// Maximum number of chain heads that one request stores, because a transaction has a limited
+/// number of writes.
 const MAX_HEADS_PER_SAVE: usize = 128;
 /// How long [`Broker::flush`] waits.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(200);

@@ -335,7 +335,7 @@ pub(crate) fn handle_hash(request: &Request, txn: &mut Transaction) -> Result<Re
 
 /// Handles requests to `sys/audit-key/<path>`: the keys and MACs that `audit verify` needs.
 ///
-/// The field `disabled` has the same for all earlier devices with this path, the oldest first.
+/// The field `disabled` has the same data for all earlier devices with this path, the oldest first.
 pub(crate) fn handle_key(request: &Request, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
     let name = request.path.as_str().strip_prefix("sys/audit-key/").unwrap_or_default();
     let path = format!("{name}/");

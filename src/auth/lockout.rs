@@ -1,8 +1,9 @@
 //! User lockout. By default, five failed logins within 15 minutes lock a user out for 15 minutes.
 //!
 //! The counts are replicated, so that they survive an election. The response to a login of userpass
-//! does not tell that its user is locked out. So unknown users need no counts. A record is written
-//! for them only because that takes time. For AppRole, the user is the role ID.
+//! does not tell that its user is locked out. So unknown users need no counts. Their logins write a
+//! record anyway, so that they take as long as those of known users. For AppRole, the role ID takes
+//! the place of the user name.
 
 use bincode::{Decode, Encode};
 use serde_json::{Map, Value, json};

@@ -502,7 +502,8 @@ const CIPHER_SUITES: &[&str] = &[
     "TLS_CHACHA20_POLY1305_SHA256",
 ];
 
-/// Returns the configured cipher suites that rustls has. Without the others, the list is stricter.
+/// Returns the configured cipher suites that rustls has. Leaving out the others is safe, because it
+/// only makes the list stricter.
 fn cipher_suites(
     section: &Section<'_>,
     warnings: &mut Vec<ConfigWarning>,

@@ -3,8 +3,8 @@
 //! The list replaces the lists of all listeners. The listener that accepted the client checks the
 //! address, before anything else. The leader does not check forwarded requests again.
 //!
-//! A sealed node cannot decrypt the list, and uses that of its listener. A readable copy could be
-//! outdated, and would then lock the key holders out.
+//! A sealed node cannot decrypt the list, and uses that of its listener. An unencrypted copy could
+//! be outdated, and would then lock the key holders out.
 
 use std::sync::Arc;
 

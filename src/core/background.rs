@@ -37,7 +37,7 @@ impl Core {
     /// # Errors
     /// If the node is sealed, does not lead or cannot write. A later step does the work.
     pub async fn background_step(&self) -> Result<Progress, ApiError> {
-        // Clients can produce both kinds of garbage without end, so neither waits for the other.
+        // Both steps run each time, because clients can create work for either one without end.
         if [self.garbage_collection_step().await?, self.lease_step().await?].contains(&Progress::More) {
             return Ok(Progress::More);
         }

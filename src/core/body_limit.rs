@@ -14,7 +14,7 @@ use crate::{
     state::transaction::Transaction,
 };
 
-/// Maximum length of a body without a valid token. A login has less than a few kilobytes.
+/// Maximum length of a body without a valid token. A login has a few kilobytes at most.
 const MAX_BYTES: usize = 64 << 10;
 /// The same limit for requests that may contain OpenPGP keys or CA certificates.
 const MAX_BYTES_WITH_KEYS: usize = 2 << 20;

@@ -21,7 +21,7 @@ use crate::logical::{
 };
 
 /// Time for which a leader that lost its quorum looks for the outcome of a write.
-/// A process that was only suspended finds the next leader in this time.
+/// If its process was only suspended, it finds the next leader in this time.
 const WAIT_WITHOUT_QUORUM: Duration = Duration::from_secs(1);
 
 /// The reply to a node that has forwarded a request.

@@ -141,7 +141,8 @@ async fn run_transaction(
             drop(txn);
             // An audit device has recorded the request before any work is done for it.
             context.audit.wait_written().await?;
-            // Slow work holds no locks, unless a write has already made its result useless once.
+            // The first preparation holds no locks. If a write has made its result obsolete, the
+            // next one locks the records that it is based on.
             let based_on = preparation.records().filter(|_| prepared.is_some());
             match ticket.try_lock(&core.record_locks.lock_set(based_on, [], [])) {
                 true => prepared = Some(Arc::new(preparation.run().await?)),
@@ -162,7 +163,8 @@ async fn run_transaction(
         } else if let Some(outcome) = commit(call, txn, result, replica).await? {
             return Ok(outcome);
         } else {
-            // The record changed before it was locked, or by background work, which takes no locks.
+            // A record changed before it was locked, or background work changed it, which takes no
+            // locks.
             metrics::counter!("keystead_core_conflicts_total").increment(1);
             conflicts += 1;
             if conflicts > 1 {

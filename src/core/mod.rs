@@ -1,9 +1,9 @@
 //! The request pipeline, the route table and the endpoints of the vault itself.
 //!
 //! Reading order: [`route`] and [`routes`] (the table of endpoints), [`pipeline`] (the way of a request),
-//! [`authorization`] (its checks), `leader` and `forward` (requests that run on the leader). The
-//! other modules are endpoints, each with its rows of the route table, and the leader's background
-//! work.
+//! [`authorization`] (its checks), `leader`, `record_locks` and `forward` (requests that run on the
+//! leader). The other modules are endpoints, each with its rows of the route table, and the
+//! leader's background work.
 
 mod allow_list;
 mod auditing;

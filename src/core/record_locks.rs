@@ -5,7 +5,7 @@
 //! exclude writers. Readers share a lock, and so do writers that have not read the record.
 //!
 //! A request takes all of its locks at once or none, so there are no deadlocks. It never overtakes
-//! an older request that waits, so every request gets its turn. The locks only avoid conflicts:
+//! an older request that waits, so no request starves. The locks only avoid conflicts:
 //! correctness rests on the version checks in the log entry.
 
 use std::{
@@ -57,7 +57,7 @@ struct Users {
     waiters: BTreeMap<u64, Arc<Notify>>,
 }
 
-/// The locks of one request, and its place among the others. Dropping it releases the locks.
+/// The locks of one request, and its position in the queue. Dropping it releases the locks.
 pub(super) struct Ticket<'a> {
     table: &'a Mutex<Table>,
     /// Older requests have lower numbers.
@@ -129,7 +129,7 @@ impl Ticket<'_> {
         }
     }
 
-    /// Releases all locks. The request keeps its age.
+    /// Releases all locks. The request keeps its number, and so its priority over newer ones.
     pub fn release(&mut self) {
         self.try_lock(&LockSet::default());
     }

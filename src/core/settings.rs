@@ -20,8 +20,8 @@ pub struct Settings {
     pub election_wait: Duration,
     /// How long a node tries to find out the outcome of a write that may have been executed.
     ///
-    /// After that the client is told that the outcome is unknown. A node without a quorum tells it
-    /// sooner.
+    /// After that the client is told that the outcome is unknown. A node without a quorum reports
+    /// that sooner.
     pub unknown_wait: Duration,
     /// Time limit of a forwarded request.
     pub forward_deadline: Duration,

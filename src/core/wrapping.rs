@@ -75,7 +75,7 @@ pub(super) const ROUTES: &[Route] = &[
     route(
         UNWRAP_PATH,
         &[Update],
-        // But see `unwraps_own_token`.
+        // A wrapping token that unwraps itself needs no policy: see `unwraps_own_token`.
         Access::Token,
         Action::Write(|call, txn| {
             let (hash, record, wrapped) = call.core.sent_wrapping_token(call.request, call.unsealed, txn)?;
@@ -165,7 +165,8 @@ fn may_wrap(call: &UncheckedCall<'_>, audited: &Audited, txn: &mut Transaction) 
     if has_used_token || route.access == Access::LoginOrToken {
         return Ok(true);
     }
-    // The other routes count no use. A token with one use could store any number of responses.
+    // The other routes do not count a use of the token. So a use-limited token is refused, because
+    // it could store any number of responses.
     let Some(token) = &request.token else { return Ok(false) };
     let record = core.lookup_token(token, unsealed, txn)?;
     Ok(record.is_some_and(|record| record.uses_left == 0 && record.admits(&request.client_address)))

@@ -12,7 +12,7 @@ use crate::{
 };
 
 /// Settings that are lists of names. Only those for audit devices have an effect. The others permit
-/// something that no engine does.
+/// features that no engine has, such as managed keys.
 const NAME_LISTS: [&str; 6] = [
     "allowed_managed_keys",
     "delegated_auth_accessors",

@@ -34,7 +34,7 @@ enum State {
     Idle,
     /// This node asks the others. A node with a lower id can still take precedence.
     Asking,
-    /// A caller with a lower id was allowed to create a vault.
+    /// While this node was asking, it allowed a caller with a lower id to create a vault.
     GaveWay,
     /// This node creates a vault.
     Creating,

@@ -162,7 +162,7 @@ impl VaultNode {
             if let Some(root) = &request.root {
                 found.open(&backup, root).map_err(bad_archive)?;
             }
-            // An older snapshot of this vault that a seal opens needs no other keys afterwards.
+            // An older snapshot of this vault is restored in place if its root key is known.
             let wanted = request.force && !request.revoke_tokens && (other_vault || request.root.is_none());
             if wanted && self.can_become(&replica, &config, request.root.is_some()) {
                 self.save_state_before_restore().await?;

@@ -36,7 +36,8 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
 const CLOSE_POLL: Duration = Duration::from_millis(10);
 
 /// Whether the data directory has a snapshot that is to replace its data.
-/// An operator cancels that by removing the snapshot.
+/// An operator cancels that by removing the snapshot. This function then removes the file
+/// [`REPLACING`].
 pub(super) fn is_replacement_pending(dir: &DataDir) -> Result<bool, StartError> {
     let flag = dir.path().join(REPLACING);
     if flag.exists() && !dir.snapshots_dir().join(STORED_SNAPSHOT).exists() {

@@ -46,7 +46,7 @@ pub async fn check_seals_regularly(node: Weak<VaultNode>, mut stopping: watch::R
 
 impl VaultNode {
     /// Tests the seals and the configuration now, for `sys/ha/safe-to-stop`.
-    /// Callers that wait for the same test share the next one.
+    /// Callers that arrive during a test share the next test.
     pub(super) async fn test_seals_and_configuration(&self) {
         let asked = Instant::now();
         let mut tested = self.restart_tested.lock().await;

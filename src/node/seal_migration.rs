@@ -87,7 +87,8 @@ impl VaultNode {
             tokio::time::sleep(FIRST_PAUSE).await;
         }
         if self.keys.read().is_some() {
-            // The regular check may change the seal configuration at the same time.
+            // Try twice, because the periodic check may change the seal configuration at the same
+            // time.
             let done = self.check_seals().await || self.check_seals().await;
             let leads = self.replica().is_some_and(|replica| replica.leadership().borrow().is_self);
             let can_open = self.seal_configs()?.iter().any(|config| seals.can_open(config));

@@ -17,8 +17,9 @@ use crate::{
 
 /// Path of the policy epoch, a record that every change of a policy writes.
 ///
-/// While its version stays the same, cached ACLs are used without a look at their policies. No
-/// transaction depends on it, so a change of one policy does not disturb the users of others.
+/// While its version stays the same, cached ACLs are used without reading their policies. No
+/// transaction depends on it, so a change of one policy does not conflict with requests that use
+/// other policies.
 pub const EPOCH_PATH: [&str; 1] = ["policy-epoch"];
 /// Maximum memory for each of the two caches in bytes.
 const MAX_BYTES: usize = 16 << 20;

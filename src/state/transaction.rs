@@ -395,7 +395,8 @@ impl Transaction {
     }
 
     /// Makes the commit fail if this record exists by then.
-    /// A cache knows that the record has been absent from the write with version `since` until now.
+    /// The caller knows from a cache that the record has not existed since the write with version
+    /// `since`.
     pub fn depend_on_absence(&mut self, key: RecordKey, since: Version) {
         self.may_have_read_newer |= since.index > self.start_index;
         self.records.entry(key).or_insert(None);
@@ -431,8 +432,8 @@ impl Transaction {
 
     /// Lists the names in a folder that are on a page, sorted.
     ///
-    /// Names are encrypted, so storage orders them differently. So every page reads the whole
-    /// folder, but it keeps little more than its own names in memory.
+    /// Storage sorts names by their ciphertext. So every page reads the whole folder, but keeps
+    /// little more than its own names in memory.
     ///
     /// The transaction does not depend on a long folder if the page has a limit. Otherwise a folder
     /// that changes all the time could never be listed. Such a page may or may not have the names

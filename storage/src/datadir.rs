@@ -23,7 +23,7 @@ pub const FORMAT: u32 = 6;
 const FORMAT_LINE: &str = "keystead-data ";
 const LOG_ENGINE_LINE: &str = "log-engine ";
 const DURABLE_TAIL: &str = "durable-tail";
-/// Files and directories that a node deletes to start anew, in the order of their removal.
+/// Files and directories that a node deletes to start empty, in the order of their removal.
 ///
 /// Without an identity the others are not used, and without a format number none of them may exist.
 const REMOVED: [&str; 11] = [
@@ -193,7 +193,7 @@ impl DataDirReset {
     pub fn lock(path: &Path) -> Result<Self, StorageError> {
         fs::read_dir(path).map_err(|e| StorageError::io(format!("read {}", path.display()), e))?;
         refuse_vault_data(path)?;
-        // Other directories have a `log` or a `state`, too.
+        // Directories of other programs can have a `log` or a `state`, too.
         let has_format =
             fs::read(path.join("FORMAT")).is_ok_and(|text| text.starts_with(FORMAT_LINE.as_bytes()));
         let has_identity = path.join("identity").is_file() && path.join("node-id").is_file();

@@ -724,7 +724,7 @@ async fn a_single_node_opens_with_the_keys_of_a_forced_snapshot() {
         node.start().await.unwrap();
     };
 
-    // A forged snapshot shows only with its keys. The previous data must still be there then.
+    // A forged snapshot is detected only with its keys. The previous data must still be there then.
     let forgery = "sed -i 's/n1/n9/' meta.json; sha256sum meta.json state.bin > SHA256SUMS";
     assert_restored(&restore(&spare, 0, &modify_archive(&path, "forged.snap", forgery), &["-force"]).await);
     assert!(node.unseal(source.shares()).await.is_err());

@@ -109,7 +109,8 @@ impl Role {
         hex::encode(self.uid)
     }
 
-    /// Name of the role in `sys/locked-users`: its role ID, in the form that unlocks a user.
+    /// Name of the role in `sys/locked-users`: its role ID, normalized like a user name, as the
+    /// unlock endpoint does.
     pub fn lockout_name(&self) -> String {
         let start: String = self.role_id.chars().take(MAX_LOCKOUT_NAME_CHARS).collect();
         canonical_username(&start).unwrap_or(start)

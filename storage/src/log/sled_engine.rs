@@ -103,7 +103,7 @@ impl SledEngine {
     /// Opens the database again if the disk has room. Until then, the old one serves reads.
     fn reopen(&self) -> Result<(), StorageError> {
         space::check_room_to_open(&self.dir)?;
-        // Free space proves nothing under a quota.
+        // Write a test file, because a disk quota can refuse writes despite free space.
         let path = self.dir.join(ROOM_TEST);
         let written = File::create(&path).and_then(|mut file| file.write_all(&vec![0; CHUNK_BYTES]));
         written.and(fs::remove_file(&path)).map_err(|e| files::write_error(&path, e))?;

@@ -290,7 +290,8 @@ impl Migration<'_, '_> {
         Ok(found)
     }
 
-    /// Copies a secret with all its versions. `replace` deletes that of the target before.
+    /// Copies a secret with all its versions. With `replace`, the secret of the target is deleted
+    /// first.
     async fn write_secret(&self, secret: &SourceSecret<'_>, replace: bool) -> Result<(), RequestError> {
         let (source, metadata) = (&secret.source, secret.path("metadata"));
         // The target keeps its secret if the source cannot be read.

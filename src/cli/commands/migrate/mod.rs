@@ -100,7 +100,8 @@ const FLAGS: &[Flag] = &[
 /// The difference of an item that only the source has.
 const MISSING: &str = "the target lacks it";
 
-/// The reason for an item that only the target has. The command cannot tell why, so it keeps it.
+/// The reason for an item that only the target has. The command cannot tell whether the source has
+/// deleted the item, so it keeps the item.
 const ONLY_IN_TARGET: &str = "only the target has it; delete it there if it was deleted in the source";
 
 /// One walk over all selected items.

@@ -72,6 +72,7 @@ impl Migration<'_, '_> {
         let mut existing = self.target.read(area).await?.unwrap_or_default();
         let mount = |path: &str, source, target| {
             let (settings, content) = (format!("{area}/{path}"), format!("{prefix}{path}"));
+            // Both calls must run, because each marks the paths of `-path` that it uses.
             let is_selected = self.selection.contains(&settings) | self.selection.reaches(&content);
             (is_selected && !SYSTEM_MOUNTS.contains(&content.as_str())).then_some(Mount {
                 settings,

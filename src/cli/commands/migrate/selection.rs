@@ -21,7 +21,7 @@ impl Selection {
         self.paths.is_empty()
     }
 
-    /// Whether an item or a whole folder is selected.
+    /// Whether an item or a whole folder is selected. Marks the paths that select it as used.
     pub fn contains(&self, item: &str) -> bool {
         let mut is_selected = self.is_everything();
         for (path, is_used) in &self.paths {

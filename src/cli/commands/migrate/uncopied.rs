@@ -62,7 +62,8 @@ impl Migration<'_, '_> {
         Ok(())
     }
 
-    /// Reports entities that are disabled or have policies. Every client that has logged in has one.
+    /// Reports entities that are disabled or have policies. Others are left out, because every
+    /// login creates an entity.
     async fn report_entities(&self) -> Result<(), RequestError> {
         for name in self.source.list("identity/entity/name/").await? {
             let path = format!("identity/entity/name/{name}");
@@ -106,7 +107,8 @@ impl Migration<'_, '_> {
         Ok(())
     }
 
-    /// Compares the lifetimes of the configuration files. A mount that cannot be tuned shows them.
+    /// Compares the lease TTLs in the configuration files of both servers. The mount `cubbyhole/`
+    /// shows them, because it cannot be tuned.
     async fn compare_lease_limits(&self) -> Result<(), RequestError> {
         let read = async |api: &Api| api.read("sys/mounts/cubbyhole/tune").await.map(Value::from);
         let (source, target) = (read(&self.source).await?, read(&self.target).await?);
