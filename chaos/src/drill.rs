@@ -190,7 +190,7 @@ pub async fn run(
     measured.snapshot = backup.map(|backup| backup.snapshot.clone());
     let mut abort = pin!(abort);
     progress("starting three nodes");
-    let start = Box::pin(Site::start(drill, settings, backup.is_none()));
+    let start = Box::pin(DrillCluster::start(drill, settings, backup.is_none()));
     let result = match supervise(start, START_TIMEOUT, &mut abort).await {
         Ok(site) => {
             let exercise = Exercise::new(drill, &site, backup, measured, progress);
@@ -243,14 +243,14 @@ async fn supervise<T>(
 }
 
 /// The cluster of a drill, and the means to cause its fault. The fields are dropped in this order.
-struct Site {
+struct DrillCluster {
     cluster: Cluster,
     disks: Vec<SmallDisk>,
     tokens: Option<softhsm::Tokens>,
     _directory: TempDir,
 }
 
-impl Site {
+impl DrillCluster {
     /// Starts three nodes. With `initialize`, they form a vault with KV v2 at `secret/`.
     async fn start(
         drill: Drill,
@@ -325,7 +325,7 @@ async fn unsealed_by_hsm(builder: Builder, module: &Path, tokens: &softhsm::Toke
 /// A drill in progress. It keeps what was measured so far, also if a step fails.
 struct Exercise<'a> {
     drill: Drill,
-    site: &'a Site,
+    site: &'a DrillCluster,
     backup: Option<&'a Backup<'a>>,
     /// The writers. There are none on the copy of a real vault, because the drill has no token for
     /// it.
@@ -339,7 +339,7 @@ struct Exercise<'a> {
 impl<'a> Exercise<'a> {
     fn new(
         drill: Drill,
-        site: &'a Site,
+        site: &'a DrillCluster,
         backup: Option<&'a Backup<'a>>,
         measured: Measurement,
         progress: &'a mut dyn FnMut(&str),
@@ -386,7 +386,7 @@ impl<'a> Exercise<'a> {
 
     /// Causes the fault of the drill, and then does what an operator would do.
     async fn cause_fault(&self, leader: usize) -> Result<()> {
-        let Site { cluster, disks, .. } = self.site;
+        let DrillCluster { cluster, disks, .. } = self.site;
         let others: Vec<usize> = NODES.into_iter().filter(|at| *at != leader).collect();
         let new_leader = async || cluster.leader_among(&others, WAIT_TIMEOUT).await.map(drop);
         let standby = cluster.at(others[0]);

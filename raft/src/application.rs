@@ -46,7 +46,7 @@ pub trait Application: Send + Sync + 'static {
         false
     }
     /// Tests the seals and the configuration now, so that the methods above are up to date.
-    fn test_restart(&self) -> BoxFuture<'_, ()> {
+    fn check_restart_readiness(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {})
     }
     /// Newest term of the log key `K_log`; `None` while sealed.

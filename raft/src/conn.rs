@@ -71,7 +71,7 @@ pub enum Method {
     /// Requests a public key to which the caller encrypts a root key.
     OfferKey = 17,
     /// Asks a member to test what it needs for a restart. The flags of the reply hold the result.
-    TestRestart = 18,
+    CheckRestartReadiness = 18,
 }
 
 impl Method {
@@ -95,7 +95,7 @@ impl Method {
             15 => Self::Digest,
             16 => Self::Certify,
             17 => Self::OfferKey,
-            18 => Self::TestRestart,
+            18 => Self::CheckRestartReadiness,
             _ => return None,
         })
     }
@@ -104,7 +104,12 @@ impl Method {
     pub fn needs_root_key_proof(self) -> bool {
         matches!(
             self,
-            Self::Forward | Self::ReadIndex | Self::Time | Self::RootKey | Self::Certify | Self::TestRestart
+            Self::Forward
+                | Self::ReadIndex
+                | Self::Time
+                | Self::RootKey
+                | Self::Certify
+                | Self::CheckRestartReadiness
         )
     }
 }

@@ -218,7 +218,7 @@ impl Replica {
     pub async fn safe_to_stop(&self, node_id: &str) -> Option<StopSafety> {
         let view = &self.view;
         let id = view.directory.current().by_node_id(node_id)?.raft_id;
-        let tested = self.test_restart(id).await;
+        let tested = self.check_restart_readiness(id).await;
         refresh_status(view).await;
         let mut safety = assess(view, node_id)?;
         let serves = view.time_since_contact(id) <= AVAILABLE && !view.node_status(id).sealed;
@@ -236,9 +236,9 @@ impl Replica {
     }
 
     /// Lets a member test what it needs for a restart. Its status then shows the result.
-    async fn test_restart(&self, id: u64) -> Result<(), CallError> {
+    async fn check_restart_readiness(&self, id: u64) -> Result<(), CallError> {
         if self.view.is_local(id) {
-            self.application.test_restart().await;
+            self.application.check_restart_readiness().await;
             return Ok(());
         }
         let silent = async {
@@ -248,7 +248,7 @@ impl Replica {
         };
         let timeout = RESTART_TEST_TIMEOUT + REACHABLE;
         tokio::select! {
-            answer = self.pool.call(id, Channel::Requests, Method::TestRestart, &[], timeout) => answer.map(drop),
+            answer = self.pool.call(id, Channel::Requests, Method::CheckRestartReadiness, &[], timeout) => answer.map(drop),
             () = silent => Err(CallError::Lost),
         }
     }

@@ -476,9 +476,10 @@ impl Server {
             }
             Method::Unseal => self.unseal(caller, &body).await,
             Method::Certify => self.certify(caller, body).await,
-            Method::TestRestart => {
+            Method::CheckRestartReadiness => {
                 let application = self.application.clone();
-                let tested = self.requests.spawn(async move { application.test_restart().await }).await;
+                let tested =
+                    self.requests.spawn(async move { application.check_restart_readiness().await }).await;
                 tested.map(|()| Bytes::new()).map_err(|_| "internal error".to_string())
             }
             Method::Digest => verification::answer_digest_request(self.state.clone(), &body).await,

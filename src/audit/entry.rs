@@ -70,20 +70,20 @@ pub(super) fn push_hex(out: &mut String, bytes: &[u8]) {
 }
 
 impl DataLimit {
-    /// Subtracts a field from the remaining limit, and returns whether it fits. With `clear`, its
+    /// Subtracts a field from the remaining limit, and returns whether it fits. With `unhashed`, its
     /// values are recorded in plain text, so their length counts, too.
-    fn take_field(&mut self, name: &str, value: &Value, clear: bool) -> bool {
-        self.take_text(name) && self.take_value(value, clear)
+    fn take_field(&mut self, name: &str, value: &Value, unhashed: bool) -> bool {
+        self.take_text(name) && self.take_value(value, unhashed)
     }
 
-    fn take_value(&mut self, value: &Value, clear: bool) -> bool {
+    fn take_value(&mut self, value: &Value, unhashed: bool) -> bool {
         let Some(left) = self.values.checked_sub(1) else { return false };
         self.values = left;
         match value {
-            Value::Array(items) => items.iter().all(|item| self.take_value(item, clear)),
-            Value::Object(map) => map.iter().all(|(name, item)| self.take_field(name, item, clear)),
-            Value::String(text) if clear => self.take_text(text),
-            Value::Number(number) if clear => self.take_text(&number.to_string()),
+            Value::Array(items) => items.iter().all(|item| self.take_value(item, unhashed)),
+            Value::Object(map) => map.iter().all(|(name, item)| self.take_field(name, item, unhashed)),
+            Value::String(text) if unhashed => self.take_text(text),
+            Value::Number(number) if unhashed => self.take_text(&number.to_string()),
             _ => true,
         }
     }
@@ -234,7 +234,7 @@ impl EntryFormatter<'_> {
     /// Writes a text that a client can influence, without hashing it.
     ///
     /// Without a valid token, a long text is recorded as its start, `...` and the hash of the whole.
-    fn plain(&self, out: &mut JsonText, context: &AuditContext, text: &str) {
+    fn unhashed_text(&self, out: &mut JsonText, context: &AuditContext, text: &str) {
         let start = if context.token.is_some() { text } else { start_of(text, MAX_TEXT_BYTES_WITHOUT_TOKEN) };
         if start.len() == text.len() {
             out.string(text);
@@ -255,11 +255,11 @@ impl EntryFormatter<'_> {
         }
     }
 
-    /// Fields with hashed values, except for those in `clear`.
-    fn fields(&self, out: &mut JsonText, map: &Map<String, Value>, clear: &[String]) {
+    /// Fields with hashed values, except for those in `unhashed`.
+    fn fields(&self, out: &mut JsonText, map: &Map<String, Value>, unhashed: &[String]) {
         for (name, value) in map {
             out.name(name);
-            if clear.contains(name) { out.value(value) } else { self.value(out, value) }
+            if unhashed.contains(name) { out.value(value) } else { self.value(out, value) }
         }
     }
 
@@ -315,7 +315,7 @@ impl EntryFormatter<'_> {
         if let Some(token) = &request.token {
             out.name("client_token");
             if self.config.log_raw {
-                self.plain(out, context, token.expose())
+                self.unhashed_text(out, context, token.expose())
             } else {
                 self.text(out, token.expose())
             }
@@ -336,7 +336,7 @@ impl EntryFormatter<'_> {
         out.object("namespace", |out| out.field("id", "root"));
         out.field("operation", if context.creates { "create" } else { request.operation.name() });
         out.name("path");
-        self.plain(out, context, request.path.as_str());
+        self.unhashed_text(out, context, request.path.as_str());
         let (address, port) = match request.client_address.rsplit_once(':') {
             Some((address, port)) => (address.trim_matches(['[', ']']), port.parse::<u16>().unwrap_or(0)),
             None => (request.client_address.as_str(), 0),
@@ -362,7 +362,7 @@ impl EntryFormatter<'_> {
                 if hmac && !self.config.log_raw {
                     self.text(out, value)
                 } else {
-                    self.plain(out, context, value)
+                    self.unhashed_text(out, context, value)
                 }
                 out.0.push(']');
             }
@@ -371,19 +371,19 @@ impl EntryFormatter<'_> {
 
     /// The fields of a request, or one hash of all of them if they would make the entry long.
     fn request_data(&self, out: &mut JsonText, context: &AuditContext, request: &Request) {
-        let clear =
+        let unhashed =
             context.mount(request).and_then(|mount| mount.name_lists.get("audit_non_hmac_request_keys"));
-        let clear = clear.map_or(&[][..], Vec::as_slice);
+        let unhashed = unhashed.map_or(&[][..], Vec::as_slice);
         let (log_raw, mut fields) = (self.config.log_raw, request.data.iter());
         let fits = if context.token.is_some() {
             let mut limit = DATA_WITH_TOKEN;
             log_raw || fields.all(|(name, value)| limit.take_field(name, value, false))
         } else {
             let mut limit = DATA_WITHOUT_TOKEN;
-            fields.all(|(name, value)| limit.take_field(name, value, log_raw || clear.contains(name)))
+            fields.all(|(name, value)| limit.take_field(name, value, log_raw || unhashed.contains(name)))
         };
         if fits {
-            out.braces(|out| self.fields(out, &request.data, clear));
+            out.braces(|out| self.fields(out, &request.data, unhashed));
         } else {
             self.hashed(out, SecretString::new(map_to_text(&request.data)).expose());
         }
@@ -423,14 +423,14 @@ impl EntryFormatter<'_> {
         let error = result.as_ref().err().filter(|error| **error != ApiError::NotFound);
         let mut out = self.entry("response", context, error, auth, &shared.request);
         let mount = context.mount(request);
-        let clear = mount.and_then(|mount| mount.name_lists.get("audit_non_hmac_response_keys"));
+        let unhashed = mount.and_then(|mount| mount.name_lists.get("audit_non_hmac_response_keys"));
         out.object("response", |out| {
             if let Some(token) = &token {
                 out.name("auth");
                 out.0.push_str(token);
             }
             if let Ok(body) = result {
-                self.response(out, context, body, clear.map_or(&[][..], Vec::as_slice));
+                self.response(out, context, body, unhashed.map_or(&[][..], Vec::as_slice));
             }
             if let Some(error) = error {
                 out.object("data", |out| {
@@ -461,7 +461,7 @@ impl EntryFormatter<'_> {
         out.field("type", kind);
         if let Some(error) = error {
             out.name("error");
-            self.plain(&mut out, context, &error.to_string());
+            self.unhashed_text(&mut out, context, &error.to_string());
         }
         for (name, object) in [("auth", auth), ("request", request)] {
             out.name(name);
@@ -470,16 +470,16 @@ impl EntryFormatter<'_> {
         out
     }
 
-    fn response(&self, out: &mut JsonText, context: &AuditContext, body: &ResponseBody, clear: &[String]) {
+    fn response(&self, out: &mut JsonText, context: &AuditContext, body: &ResponseBody, unhashed: &[String]) {
         match body {
             ResponseBody::Logical(logical) | ResponseBody::NotFound(logical) => {
-                self.logical(out, context, logical, clear)
+                self.logical(out, context, logical, unhashed)
             }
             ResponseBody::KvVersion(secret) => {
                 let mut data = text_to_map(secret.text.expose()).unwrap_or_default();
                 out.object("data", |out| {
-                    out.object("data", |out| self.fields(out, &data, clear));
-                    out.object("metadata", |out| self.fields(out, &secret.metadata, clear));
+                    out.object("data", |out| self.fields(out, &data, unhashed));
+                    out.object("metadata", |out| self.fields(out, &secret.metadata, unhashed));
                 });
                 json::wipe(&mut data.values_mut());
             }
@@ -496,7 +496,7 @@ impl EntryFormatter<'_> {
         }
     }
 
-    fn logical(&self, out: &mut JsonText, context: &AuditContext, logical: &Logical, clear: &[String]) {
+    fn logical(&self, out: &mut JsonText, context: &AuditContext, logical: &Logical, unhashed: &[String]) {
         if let Some(data) = &logical.data {
             out.object("data", |out| {
                 for (name, value) in data {
@@ -504,7 +504,7 @@ impl EntryFormatter<'_> {
                     match value {
                         Value::Array(list) if self.elides(name) => out.display(list.len()),
                         Value::Object(list) if self.elides(name) => out.display(list.len()),
-                        value if clear.contains(name) => out.value(value),
+                        value if unhashed.contains(name) => out.value(value),
                         value => self.value(out, value),
                     }
                 }
@@ -512,7 +512,7 @@ impl EntryFormatter<'_> {
         }
         if !logical.warnings.is_empty() {
             out.name("warnings");
-            out.items(logical.warnings.iter(), |out, warning| self.plain(out, context, warning));
+            out.items(logical.warnings.iter(), |out, warning| self.unhashed_text(out, context, warning));
         }
         if let Some(wrap) = &logical.wrap_info {
             out.object("wrap_info", |out| self.wrap_info(out, context, wrap));
@@ -554,7 +554,7 @@ impl EntryFormatter<'_> {
         out.name("accessor");
         self.accessor(out, &wrap.accessor);
         out.name("creation_path");
-        self.plain(out, context, &wrap.creation_path);
+        self.unhashed_text(out, context, &wrap.creation_path);
         out.field("creation_time", &wrap.creation_time);
         out.name("token");
         self.text(out, wrap.token.expose());

@@ -144,7 +144,7 @@ async fn run_transaction(
             // The first preparation holds no locks. If a write has made its result obsolete, the
             // next one locks the records that it is based on.
             let based_on = preparation.records().filter(|_| prepared.is_some());
-            match ticket.try_lock(&core.record_locks.lock_set(based_on, [], [])) {
+            match ticket.lock_or_enqueue(&core.record_locks.lock_set(based_on, [], [])) {
                 true => prepared = Some(Arc::new(preparation.run().await?)),
                 false => ticket.wait().await,
             }
@@ -155,7 +155,7 @@ async fn run_transaction(
         }
         // A request that changes nothing, such as a refused one, needs locks only after a conflict.
         let locks = core.record_locks.lock_set(txn.read_records(), txn.read_folders(), txn.written_records());
-        let must_wait = needs_log_entry(request, &txn) && !ticket.try_lock(&locks);
+        let must_wait = needs_log_entry(request, &txn) && !ticket.lock_or_enqueue(&locks);
         context.audit.wait_written().await?;
         if must_wait {
             drop((txn, result));
@@ -170,7 +170,7 @@ async fn run_transaction(
             if conflicts > 1 {
                 core.clear_record_caches();
             }
-            ticket.try_lock(&locks);
+            ticket.lock_or_enqueue(&locks);
         }
         ticket.wait().await;
     }
@@ -297,7 +297,7 @@ mod tests {
         let (unsealed, _) = node.core.open().unwrap();
         let mounts = record_key(&unsealed.barrier, MountId::VAULT, &["mounts"]).unwrap();
         let mut ticket = node.core.record_locks.ticket();
-        assert!(ticket.try_lock(&node.core.record_locks.lock_set([&mounts], [], [&mounts])));
+        assert!(ticket.lock_or_enqueue(&node.core.record_locks.lock_set([&mounts], [], [&mounts])));
         write.token = Some(SecretString::new("invalid".to_owned()));
         let refused = tokio::time::timeout(Duration::from_secs(10), node.core.handle(write)).await;
         assert!(refused.expect("it does not wait").result.is_err());

@@ -101,7 +101,7 @@ impl Ticket<'_> {
     /// Replaces the locks of the request with `locks`. Returns whether it holds them now.
     ///
     /// Otherwise it holds nothing and is in the queue for them: call [`wait`](Self::wait).
-    pub fn try_lock(&mut self, locks: &LockSet) -> bool {
+    pub fn lock_or_enqueue(&mut self, locks: &LockSet) -> bool {
         if self.waiter.is_none() && self.locks == *locks {
             return true;
         }
@@ -113,7 +113,7 @@ impl Ticket<'_> {
         self.waiter.is_none()
     }
 
-    /// Waits until the request holds the locks of the last [`try_lock`](Self::try_lock).
+    /// Waits until the request holds the locks of the last [`lock_or_enqueue`](Self::lock_or_enqueue).
     ///
     /// # Cancel safety
     /// The request stays in the queue until the ticket is dropped.
@@ -131,7 +131,7 @@ impl Ticket<'_> {
 
     /// Releases all locks. The request keeps its number, and so its priority over newer ones.
     pub fn release(&mut self) {
-        self.try_lock(&LockSet::default());
+        self.lock_or_enqueue(&LockSet::default());
     }
 }
 
@@ -219,8 +219,12 @@ mod tests {
         ] {
             let locks = RecordLocks::default();
             let (mut older, mut newer) = (locks.ticket(), locks.ticket());
-            assert!(older.try_lock(&set(&locks, first.0, first.1)));
-            assert_eq!(newer.try_lock(&set(&locks, second.0, second.1)), shared, "{first:?} {second:?}");
+            assert!(older.lock_or_enqueue(&set(&locks, first.0, first.1)));
+            assert_eq!(
+                newer.lock_or_enqueue(&set(&locks, second.0, second.1)),
+                shared,
+                "{first:?} {second:?}"
+            );
             drop(older);
             assert!(holds(&mut newer));
             drop(newer);
@@ -233,8 +237,8 @@ mod tests {
         for listed in [folder(), FolderKey::root([1; 16])] {
             let locks = RecordLocks::default();
             let mut listing = locks.ticket();
-            assert!(listing.try_lock(&locks.lock_set([], [&listed], [])));
-            assert!(!locks.ticket().try_lock(&set(&locks, "", "a")));
+            assert!(listing.lock_or_enqueue(&locks.lock_set([], [&listed], [])));
+            assert!(!locks.ticket().lock_or_enqueue(&set(&locks, "", "a")));
         }
     }
 
@@ -242,9 +246,9 @@ mod tests {
     fn readers_do_not_overtake_a_waiting_writer() {
         let locks = RecordLocks::default();
         let [mut reader, mut writer, mut late] = [(); 3].map(|()| locks.ticket());
-        assert!(reader.try_lock(&set(&locks, "a", "")));
-        assert!(!writer.try_lock(&set(&locks, "a", "a")));
-        assert!(!late.try_lock(&set(&locks, "a", "")));
+        assert!(reader.lock_or_enqueue(&set(&locks, "a", "")));
+        assert!(!writer.lock_or_enqueue(&set(&locks, "a", "a")));
+        assert!(!late.lock_or_enqueue(&set(&locks, "a", "")));
         drop(reader);
         assert!(!holds(&mut late) && holds(&mut writer) && !holds(&mut late));
         drop(writer);
@@ -255,9 +259,9 @@ mod tests {
     fn waiter_that_leaves_lets_the_next_one_in() {
         let locks = RecordLocks::default();
         let [mut reader, mut writer, mut late] = [(); 3].map(|()| locks.ticket());
-        assert!(reader.try_lock(&set(&locks, "a", "")));
-        assert!(!writer.try_lock(&set(&locks, "", "a")));
-        assert!(!late.try_lock(&set(&locks, "a", "")));
+        assert!(reader.lock_or_enqueue(&set(&locks, "a", "")));
+        assert!(!writer.lock_or_enqueue(&set(&locks, "", "a")));
+        assert!(!late.lock_or_enqueue(&set(&locks, "a", "")));
         drop(writer);
         assert!(holds(&mut late));
     }
@@ -266,9 +270,9 @@ mod tests {
     fn request_keeps_its_place_when_it_needs_other_locks() {
         let locks = RecordLocks::default();
         let [mut old, mut other, mut new] = [(); 3].map(|()| locks.ticket());
-        assert!(old.try_lock(&set(&locks, "a", "a")) && other.try_lock(&set(&locks, "b", "b")));
-        assert!(!new.try_lock(&set(&locks, "a", "a")));
-        assert!(!old.try_lock(&set(&locks, "ab", "ab")));
+        assert!(old.lock_or_enqueue(&set(&locks, "a", "a")) && other.lock_or_enqueue(&set(&locks, "b", "b")));
+        assert!(!new.lock_or_enqueue(&set(&locks, "a", "a")));
+        assert!(!old.lock_or_enqueue(&set(&locks, "ab", "ab")));
         assert!(!holds(&mut new));
         drop(other);
         assert!(holds(&mut old));

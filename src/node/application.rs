@@ -53,7 +53,7 @@ impl Application for VaultNode {
         self.configuration_bad.load(Ordering::Relaxed)
     }
 
-    fn test_restart(&self) -> BoxFuture<'_, ()> {
+    fn check_restart_readiness(&self) -> BoxFuture<'_, ()> {
         Box::pin(self.test_seals_and_configuration())
     }
 

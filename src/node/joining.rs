@@ -228,7 +228,7 @@ impl VaultNode {
     /// # Errors
     /// If trying again does not help.
     pub(super) async fn try_to_join(&self, config: &SealConfig, keys: &VaultKeys) -> Result<bool, String> {
-        if self.has_replaced_data() {
+        if self.has_data_to_replace() {
             return Err("this node still has the data from before a forced restore; restart it".to_owned());
         }
         let mut targets = self.targets.read().clone();

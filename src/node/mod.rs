@@ -197,7 +197,7 @@ pub struct VaultNode {
     /// Whether the configuration, or a file that it names, would prevent a restart.
     configuration_bad: AtomicBool,
     /// Reads the configuration again, and returns whether a restart would fail.
-    configuration_test: OnceLock<Arc<dyn Fn() -> bool + Send + Sync>>,
+    configuration_check: OnceLock<Arc<dyn Fn() -> bool + Send + Sync>>,
     /// Start of the last test that `sys/ha/safe-to-stop` requested. It is locked during a test.
     restart_tested: tokio::sync::Mutex<Option<Instant>>,
     /// Pending change of the break-glass shares.
@@ -276,7 +276,7 @@ impl VaultNode {
             certificate_bad: AtomicBool::new(false),
             seals_down: AtomicBool::new(false),
             configuration_bad: AtomicBool::new(false),
-            configuration_test: OnceLock::new(),
+            configuration_check: OnceLock::new(),
             restart_tested: tokio::sync::Mutex::default(),
             break_glass: tokio::sync::Mutex::default(),
             rekey: tokio::sync::Mutex::default(),
@@ -300,7 +300,7 @@ impl VaultNode {
             Some(identity) => node.start_member(identity).await?,
             None => {
                 node.load_stored_snapshot().await;
-                node.fence_without_replacement();
+                node.fence_if_snapshot_missing();
                 if !replacing {
                     node.clone().spawn_challenge_requests();
                 }
@@ -369,8 +369,8 @@ impl VaultNode {
     }
 
     /// Sets the blocking function that tells whether the configuration would prevent a restart.
-    pub fn set_configuration_test(&self, is_bad: Arc<dyn Fn() -> bool + Send + Sync>) {
-        self.configuration_test.get_or_init(|| is_bad);
+    pub fn set_configuration_check(&self, is_bad: Arc<dyn Fn() -> bool + Send + Sync>) {
+        self.configuration_check.get_or_init(|| is_bad);
     }
 
     /// Prepares for a shutdown: transfers leadership while requests are still served.

@@ -163,17 +163,20 @@ impl VaultNode {
                 found.open(&backup, root).map_err(bad_archive)?;
             }
             // An older snapshot of this vault is restored in place if its root key is known.
-            let wanted = request.force && !request.revoke_tokens && (other_vault || request.root.is_none());
-            if wanted && self.can_become(&replica, &config, request.root.is_some()) {
+            let may_become_other_vault =
+                request.force && !request.revoke_tokens && (other_vault || request.root.is_none());
+            if may_become_other_vault
+                && self.can_become_other_vault(&replica, &config, request.root.is_some())
+            {
                 self.save_state_before_restore().await?;
                 return self.become_other_vault(archive, config).await;
             }
         }
         let from = open_snapshot(&keys, &backup, &found, &request)?;
         let other_key = other_token_key(&replica, &keys, &backup, &from, &request).await?;
-        let takes_over = other_key.is_some();
+        let takes_over_token_key = other_key.is_some();
         let plan = plan_in_place(&replica, &keys, &backup, from, other_key, &request)?;
-        if takes_over {
+        if takes_over_token_key {
             self.save_state_before_restore().await?;
         }
         if let Some(shortage) = replica.disk_shortage() {

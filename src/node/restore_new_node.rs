@@ -96,7 +96,7 @@ impl VaultNode {
                 self.stored_snapshot_path().display()
             )));
         }
-        if self.has_replaced_data() {
+        if self.has_data_to_replace() {
             return Err(ApiError::invalid("Vault is already initialized"));
         }
         let config = self.inspect_stored(archive, request.inspection).await?;
@@ -124,7 +124,7 @@ impl VaultNode {
     /// It is not deleted, because there may be no other copy.
     fn move_stored_snapshot_away(&self) {
         self.stored_snapshot.lock().take();
-        self.fence_without_replacement();
+        self.fence_if_snapshot_missing();
         let directory = self.data_dir().join(SET_ASIDE);
         let path = directory.join(format!("{}.snap", keystead_raft::clock::wall_ms()));
         let moved = std::fs::create_dir_all(&directory)
@@ -203,7 +203,7 @@ impl VaultNode {
                 return Err(error);
             }
         };
-        self.remove_replaced_data().await?;
+        self.remove_old_data().await?;
         let _init_lock = match self.lock_init(Some(config.vault_id)).await {
             Ok(guard) => guard,
             Err(InitRefused(why)) => {

@@ -91,7 +91,12 @@ impl VaultNode {
 
     /// Whether this node can become the vault with seal configuration `config`, and unseal it later.
     /// `seal_opens` tells whether one of its seals has decrypted the root key.
-    pub(super) fn can_become(&self, replica: &Replica, config: &SealConfig, seal_opens: bool) -> bool {
+    pub(super) fn can_become_other_vault(
+        &self,
+        replica: &Replica,
+        config: &SealConfig,
+        seal_opens: bool,
+    ) -> bool {
         let seals = &self.settings.seals;
         let can_unseal = match config.auto_seals().next() {
             Some(_) => seal_opens && seals.can_open(config),
@@ -134,22 +139,22 @@ impl VaultNode {
     }
 
     /// Whether the data directory still has the data that the stored snapshot is to replace.
-    pub(super) fn has_replaced_data(&self) -> bool {
+    pub(super) fn has_data_to_replace(&self) -> bool {
         self.data_dir().join(REPLACING).exists()
     }
 
     /// Fences this node if it has lost the snapshot that was to replace its data.
     /// It would otherwise look empty, and a new vault could overwrite its identity.
-    pub(super) fn fence_without_replacement(&self) {
-        if self.has_replaced_data() && self.stored_snapshot.lock().is_none() {
+    pub(super) fn fence_if_snapshot_missing(&self) {
+        if self.has_data_to_replace() && self.stored_snapshot.lock().is_none() {
             self.fence("the snapshot of the forced restore cannot be used, see the log; restart this node");
         }
     }
 
     /// Removes the data that the stored snapshot replaces, if there are any.
     /// The caller has verified the snapshot with its root key.
-    pub(super) async fn remove_replaced_data(&self) -> Result<(), ApiError> {
-        if !self.has_replaced_data() {
+    pub(super) async fn remove_old_data(&self) -> Result<(), ApiError> {
+        if !self.has_data_to_replace() {
             return Ok(());
         }
         let failed = |e: &dyn std::fmt::Display| {

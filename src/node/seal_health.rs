@@ -54,7 +54,7 @@ impl VaultNode {
             return;
         }
         let began = Instant::now();
-        if let Some(is_bad) = self.configuration_test.get().cloned() {
+        if let Some(is_bad) = self.configuration_check.get().cloned() {
             self.set_configuration_bad(tokio::task::spawn_blocking(move || is_bad()).await.unwrap_or(true));
         }
         if !self.settings.seals.enabled().is_empty()

@@ -113,8 +113,9 @@ impl Server {
     /// If a port or the data directory is in use, the data has a newer format or is damaged, or a
     /// certificate cannot be read. The message contains the remedy.
     pub async fn start(config: &ServerConfig, dev: DevSettings) -> Result<Self, CommandError> {
-        let first = config.cluster_listener();
-        let first = first.ok_or_else(|| CommandError("a listener \"tcp\" must be configured".into()))?;
+        let listener = config.cluster_listener();
+        let listener =
+            listener.ok_or_else(|| CommandError("a listener \"tcp\" must be configured".into()))?;
         warn_about_file_seals(&config.seals);
         let mut listeners = config
             .listeners
@@ -123,9 +124,9 @@ impl Server {
             .collect::<Result<Vec<_>, _>>()?;
         let api_addr = match &config.api_addr {
             Some(addr) => addr.clone(),
-            None => derived_api_addr(config, first)?,
+            None => derived_api_addr(config, listener)?,
         };
-        let (cluster_listener, cluster_addr) = cluster_port(config, first)?;
+        let (cluster_listener, cluster_addr) = cluster_port(config, listener)?;
         let kind = config.storage.kind();
         let broken = |e: &dyn std::fmt::Display| {
             CommandError(format!("error initializing storage of type {kind}: {e}"))
@@ -368,10 +369,10 @@ impl Drop for PidFile {
 /// interface.
 fn cluster_port(
     config: &ServerConfig,
-    first: &TcpListenerConfig,
+    listener: &TcpListenerConfig,
 ) -> Result<(TcpListener, String), CommandError> {
     if matches!(config.storage, StorageConfig::Raft(_)) {
-        return Ok((bind(&first.cluster_address)?, cluster_addr(config, first)?));
+        return Ok((bind(&listener.cluster_address)?, cluster_addr(config, listener)?));
     }
     let listener = bind(&ListenAddress { host: "127.0.0.1".to_owned(), port: 0 })?;
     let address = listener.local_addr()?.to_string();

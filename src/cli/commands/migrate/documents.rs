@@ -152,7 +152,7 @@ impl Migration<'_, '_> {
                     _ if target.values().all(is_default) => {
                         Change::Add("the target has the default settings")
                     }
-                    differing => Change::Replace(has_other(&differing)),
+                    differing => Change::Replace(describe_differences(&differing)),
                 }
             }
         };
@@ -262,7 +262,7 @@ pub fn add_omitted(source: &mut Fields, target: &Fields) {
 }
 
 /// Describes a difference in these fields.
-pub fn has_other(names: &[String]) -> String {
+pub fn describe_differences(names: &[String]) -> String {
     format!("the target has another value of {}", names.join(", "))
 }
 

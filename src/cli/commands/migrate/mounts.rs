@@ -3,7 +3,9 @@
 use serde_json::{Value, json};
 
 use super::api::Api;
-use super::documents::{Fields, add_omitted, differences, has_other, is_default, object, text, unsupported};
+use super::documents::{
+    Fields, add_omitted, describe_differences, differences, is_default, object, text, unsupported,
+};
 use super::{Change, CopyResult, MISSING, Migration, ONLY_IN_TARGET, Pass};
 use crate::cli::request_error::RequestError;
 
@@ -135,7 +137,7 @@ impl Migration<'_, '_> {
         }
         let change = match target.values().all(is_default) {
             true => Change::Add("the target has the default settings"),
-            false => Change::Replace(has_other(&differing)),
+            false => Change::Replace(describe_differences(&differing)),
         };
         self.apply(&mount.settings, change, self.tune(mount)).await
     }

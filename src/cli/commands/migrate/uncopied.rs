@@ -4,7 +4,7 @@ use serde_json::Value;
 
 use super::Migration;
 use super::api::Api;
-use super::documents::{Fields, differences, has_other, is_default, text};
+use super::documents::{Fields, describe_differences, differences, is_default, text};
 use crate::cli::request_error::RequestError;
 
 const NO_IDENTITIES: &str =
@@ -102,7 +102,10 @@ impl Migration<'_, '_> {
         let Some(source) = read(&self.source).await? else { return Ok(()) };
         let differing = differences(&source, &read(&self.target).await?.unwrap_or_default());
         if !differing.is_empty() {
-            self.report(path, format!("{}; write these settings to the target", has_other(&differing)));
+            self.report(
+                path,
+                format!("{}; write these settings to the target", describe_differences(&differing)),
+            );
         }
         Ok(())
     }
