@@ -46,6 +46,10 @@ pub const BUILD_DATE: &str = match option_env!("KEYSTEAD_BUILD_DATE") {
 /// The path of the endpoint that seals this node.
 pub(super) const SEAL_PATH: &str = "sys/seal";
 
+/// Warning of a node that `operator drill` has started, in case that it is a real server.
+const DRILL_WARNING: &str =
+    "KEYSTEAD_DRILL_NODE is set: this node discards audit entries and ignores the allow list.";
+
 /// The endpoints about the state of a node, such as `sys/seal-status` and `sys/unseal`.
 pub(super) const ROUTES: &[Route] = &[
     route(
@@ -345,6 +349,7 @@ impl Core {
             warnings: [
                 health.failure.iter().cloned().collect(),
                 self.warnings.lock().clone(),
+                self.settings.in_drill.then(|| DRILL_WARNING.to_owned()).into_iter().collect(),
                 self.warnings(&health, request),
             ]
             .concat(),
