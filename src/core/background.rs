@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use keystead_raft::ProposeOutcome;
-use keystead_storage::{RequestId, Txn};
+use keystead_raft::{Consensus, ProposeError, ProposeOutcome};
+use keystead_storage::{Check, RequestId, Txn, Write};
 
 use super::Core;
 use crate::{
@@ -50,6 +50,29 @@ impl Core {
         self.reencryption_step().await
     }
 
+    /// Proposes an entry of background work under its locks, so that it disturbs no request.
+    pub(super) async fn propose_locked(
+        &self,
+        replica: &dyn Consensus,
+        entry: Txn,
+    ) -> Result<ProposeOutcome, ProposeError> {
+        let (mut records, mut folders) = (Vec::new(), Vec::new());
+        for check in &entry.checks {
+            match check {
+                Check::Record { key, .. } => records.push(key),
+                Check::Children { folder, .. } => folders.push(folder),
+            }
+        }
+        let mut ticket = self.record_locks.ticket();
+        ticket.lock_or_enqueue(&self.record_locks.lock_set(
+            records,
+            folders,
+            entry.writes.iter().map(Write::key),
+        ));
+        ticket.wait().await;
+        replica.propose(entry).await
+    }
+
     /// Deletes some leases that have expired or were revoked with their prefix.
     pub(crate) async fn lease_step(&self) -> Result<Progress, ApiError> {
         let (unsealed, replica) = self.open()?;
@@ -73,7 +96,8 @@ impl Core {
             txn.mark_delete();
             entries.push(into_entry(txn)?);
         }
-        for outcome in join_all(entries.into_iter().map(|entry| replica.propose(entry))).await {
+        for outcome in join_all(entries.into_iter().map(|entry| self.propose_locked(&*replica, entry))).await
+        {
             match outcome {
                 Ok(ProposeOutcome::Applied(_) | ProposeOutcome::Duplicate { .. }) => {}
                 Ok(ProposeOutcome::Conflict { .. }) => sweep.restart_walk(),
@@ -106,7 +130,7 @@ impl Core {
             return Ok(Progress::Done);
         };
         if txn.write_count() > 0 {
-            match replica.propose(into_entry(txn)?).await {
+            match self.propose_locked(&*replica, into_entry(txn)?).await {
                 Ok(ProposeOutcome::Applied(_) | ProposeOutcome::Duplicate { .. }) => {}
                 Ok(ProposeOutcome::Conflict { .. }) => recount.repeat_step(),
                 Err(error) => {

@@ -66,7 +66,7 @@ impl Core {
             }
             into_entry(txn)?
         };
-        match replica.propose(entry).await {
+        match self.propose_locked(&*replica, entry).await {
             Ok(ProposeOutcome::Applied(_) | ProposeOutcome::Duplicate { .. }) => Ok(Progress::More),
             // A record was changed meanwhile. The next step tries again.
             Ok(ProposeOutcome::Conflict { .. }) => Ok(Progress::More),

@@ -84,7 +84,7 @@ impl Core {
         }
         if !writes.is_empty() {
             let entry = Txn { checks: found.checks, writes, ..Txn::default() };
-            match replica.propose(entry).await {
+            match self.propose_locked(&*replica, entry).await {
                 Ok(ProposeOutcome::Applied(_) | ProposeOutcome::Duplicate { .. }) => {}
                 // A record was changed meanwhile. The next step reads it again.
                 Ok(ProposeOutcome::Conflict { .. }) => return Ok(Progress::More),

@@ -545,11 +545,26 @@ async fn one_step_deletes_hundreds_of_overdue_tokens() {
     for _ in 0..300 {
         super::token_tests::make(&root, serde_json::json!({ "ttl": "1s" })).await;
     }
-    node.replica.shared.advance(std::time::Duration::from_secs(181));
+    node.replica.shared.advance(Duration::from_secs(181));
     node.core.lease_step().await.unwrap();
     let barrier = Arc::clone(&node.node.unsealed().unwrap().barrier);
     let txn = Transaction::new(barrier, node.node.replica().unwrap().state(), 0);
     assert_eq!(txn.count(MountId::VAULT, &["token"]), Ok(1), "only the root token is left");
+}
+
+#[tokio::test]
+async fn expiry_waits_for_a_listing_that_holds_its_locks() {
+    let node = leader();
+    super::token_tests::make(&super::token_tests::root(&node), serde_json::json!({ "ttl": "1s" })).await;
+    node.replica.shared.advance(Duration::from_secs(120));
+    let accessors = node.node.unsealed().unwrap().barrier.seal_folder(MountId::VAULT, &["accessor"]).unwrap();
+    let accessors = keystead_storage::FolderKey::parse(accessors).unwrap();
+    let mut listing = node.core.record_locks.ticket();
+    assert!(listing.lock_or_enqueue(&node.core.record_locks.lock_set([], [&accessors], [])));
+    let mut step = std::pin::pin!(node.core.lease_step());
+    assert!(futures_util::poll!(&mut step).is_pending());
+    drop(listing);
+    assert_eq!(step.await, Ok(Progress::More));
 }
 
 /// Fails without the validation of reads.
