@@ -415,11 +415,12 @@ impl Verifier {
     /// Checks that the files have all entries that the vault knows.
     fn check_complete(&self) -> Result<(), Fault> {
         let first = self.report.first.as_ref().ok_or(Fault::Empty)?;
-        let wrote_here = |device: &&StoredDevice| {
-            self.boots.values().any(|boot| self.devices[boot.device].file == device.file)
-        };
-        let expected: Vec<&ChainHead> =
-            self.devices.iter().filter(wrote_here).flat_map(|device| &device.heads).collect();
+        // A later device is always expected. Otherwise older files could stand in for its files.
+        let oldest = self.boots.values().map(|boot| boot.device).min().ok_or(Fault::Empty)?;
+        let devices = self.devices.iter().enumerate();
+        let devices =
+            devices.filter(|(at, device)| *at >= oldest || device.file == self.devices[oldest].file);
+        let expected: Vec<&ChainHead> = devices.flat_map(|(_, device)| &device.heads).collect();
         let newest = expected.len().checked_sub(1).ok_or(Fault::Unconfirmed)?;
         // Log rotation may have removed the boots before this one, but not the newest.
         let start = expected.iter().position(|head| self.boots.contains_key(&head.boot)).unwrap_or(newest);
@@ -530,7 +531,8 @@ mod tests {
         assert_eq!(verify(devices.clone(), false, &new).fault, Some((0, Fault::LaterStart)));
         assert!(matches!(verify(devices.clone(), true, &old).fault, Some((0, Fault::MissingBoot { .. }))));
         devices[1].file = "b.log".to_owned();
-        for lines in [old, new] {
+        assert!(matches!(verify(devices.clone(), false, &old).fault, Some((0, Fault::MissingBoot { .. }))));
+        for lines in [[&old[..], &new].concat(), new] {
             assert_eq!(verify(devices.clone(), false, &lines).fault, None);
         }
     }
