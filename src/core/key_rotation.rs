@@ -41,7 +41,7 @@ pub(super) const ROUTES: &[Route] = &[
     route(
         "sys/rotate/config",
         &[Read],
-        Access::Sudo,
+        Access::Token,
         Action::Read(|_, txn| {
             let config = RotationConfig::load(txn)?;
             let interval = match config.interval_s {

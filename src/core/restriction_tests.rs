@@ -465,6 +465,9 @@ async fn repeated_blocks_of_a_rule_all_apply() {
     let blocks = "denied_parameters { data = [] }\n denied_parameters { options = [] }";
     let client = limited(&node, &rule(blocks)).await;
     assert_eq!(client.write("secret/data/a", json!({ "data": {} })).await, Err(ApiError::PermissionDenied));
+    let blocks = "allowed_parameters { data = [\"a\"] }\n allowed_parameters { data = [] }";
+    let client = limited(&node, &rule(blocks)).await;
+    assert_eq!(client.write("secret/data/a", json!({ "data": {} })).await, Err(ApiError::PermissionDenied));
     for twice in [
         "denied_parameters = { a = [] }\n denied_parameters = { b = [] }",
         "denied_parameters { a = [1], a = [2] }",
@@ -473,6 +476,16 @@ async fn repeated_blocks_of_a_rule_all_apply() {
         let refused = root(&node).write("sys/policies/acl/p", json!({ "policy": rule(twice) })).await;
         assert!(refused.unwrap_err().to_string().contains("can only be defined once"), "{twice}");
     }
+}
+
+#[tokio::test]
+async fn role_that_disallows_default_leaves_it_out() {
+    let node = leader();
+    let root = root(&node);
+    let role = json!({ "allowed_policies": "x", "disallowed_policies": "root,default" });
+    root.write("auth/token/roles/r", role).await.unwrap();
+    root.write("auth/token/create/r", json!({})).await.unwrap();
+    assert!(root.write("auth/token/create/r", json!({ "policies": "default" })).await.is_err());
 }
 
 #[tokio::test]

@@ -317,8 +317,10 @@ fn parse_rule(path: &str, line: u32, body: Vec<Item>) -> Result<Rule, PolicyErro
                 rule.capabilities = rule.capabilities.union(all.iter().copied().collect());
             }
             "allowed_parameters" => {
-                rule.allowed_parameters
-                    .extend(parameters(value).ok_or_else(|| wrong(format!("invalid {key}")))?);
+                // As in Vault, lists are joined. So an empty list does not lift an earlier one.
+                for (name, values) in parameters(value).ok_or_else(|| wrong(format!("invalid {key}")))? {
+                    rule.allowed_parameters.entry(name).or_default().extend(values);
+                }
             }
             "denied_parameters" => {
                 for (name, values) in parameters(value).ok_or_else(|| wrong(format!("invalid {key}")))? {

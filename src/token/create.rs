@@ -196,7 +196,7 @@ impl CreateRequest {
                 || !(role.disallowed_policies.is_empty() && role.disallowed_policies_glob.is_empty())
         };
         if let Some((_, role)) = creator.role.filter(|(_, role)| bounded(role)) {
-            let without = self.no_default_policy || role.no_default_policy;
+            let without = self.no_default_policy || role.no_default_policy || role.disallows("default");
             let asked = match (self.policies.is_empty(), role.restricts_policies()) {
                 (false, _) => self.policies.clone(),
                 (true, true) => role.allowed_policies.clone(),

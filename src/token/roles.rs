@@ -235,9 +235,6 @@ impl TokenRole {
 
     /// Returns an error if the role does not permit one of the policies.
     pub fn check_policies(&self, policies: &[String]) -> Result<(), ApiError> {
-        let matches = |name: &str, exact: &[String], globs: &[String]| {
-            exact.iter().any(|allowed| allowed == name) || globs.iter().any(|glob| glob_matches(glob, name))
-        };
         for name in policies {
             let allowed = !self.restricts_policies()
                 || matches(name, &self.allowed_policies, &self.allowed_policies_glob)
@@ -250,10 +247,20 @@ impl TokenRole {
                     go_list(&self.allowed_policies_glob)
                 )));
             }
-            if matches(name, &self.disallowed_policies, &self.disallowed_policies_glob) {
+            if self.disallows(name) {
                 return Err(ApiError::invalid(format!("token policy \"{name}\" is disallowed by this role")));
             }
         }
         Ok(())
     }
+
+    /// Whether tokens of this role must not have the policy with this name.
+    pub fn disallows(&self, name: &str) -> bool {
+        matches(name, &self.disallowed_policies, &self.disallowed_policies_glob)
+    }
+}
+
+/// Whether a name is in `exact`, or matches one of the `globs`.
+fn matches(name: &str, exact: &[String], globs: &[String]) -> bool {
+    exact.iter().any(|other| other == name) || globs.iter().any(|glob| glob_matches(glob, name))
 }

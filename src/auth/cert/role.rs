@@ -208,10 +208,8 @@ impl Role {
         if fields.value(OCSP_SERVERS).is_some() {
             self.token.mark_used(OCSP_SERVERS);
         }
-        for name in ["ocsp_enabled", "ocsp_fail_open", "ocsp_query_all_servers"] {
-            if fields.flag(name)?.unwrap_or(false) {
-                return Err(ApiError::invalid("OCSP is not supported: write CRLs to crls/<name>"));
-            }
+        if fields.flag("ocsp_enabled")?.unwrap_or(false) {
+            return Err(ApiError::invalid("OCSP is not supported: write CRLs to crls/<name>"));
         }
         Ok(())
     }
