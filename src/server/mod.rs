@@ -63,6 +63,10 @@ fn refuse_root(data_dir: &Path) -> Result<(), CommandError> {
 
 /// Runs a server until it is stopped, and returns the exit code of the process.
 pub fn run(args: ServerArgs) -> i32 {
+    if args.dev && !args.config.is_empty() {
+        let warning = "WARNING: -dev ignores -config, so no setting or restriction in those files applies.";
+        drop(writeln!(std::io::stderr(), "{warning}"));
+    }
     let outcome = runtime().and_then(|runtime| {
         let outcome = runtime.block_on(async {
             match (args.dev, args.dev_nodes) {
