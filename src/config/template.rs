@@ -81,7 +81,10 @@ fn expand_with(text: &str, interfaces: &[Interface]) -> Result<String, String> {
     while let Some((before, template)) = rest.split_once("{{") {
         let (pipeline, after) = template.split_once("}}").ok_or("does not end with }}")?;
         expanded.push_str(before);
-        expanded.push_str(&evaluate(pipeline.trim_matches('-'), interfaces)?.to_string());
+        expanded.push_str(&match evaluate(pipeline.trim_matches('-'), interfaces)? {
+            IpAddr::V6(address) if after.starts_with(':') => format!("[{address}]"),
+            address => address.to_string(),
+        });
         rest = after;
     }
     Ok(expanded + rest)
@@ -258,6 +261,7 @@ mod tests {
                 "172.17.0.1",
             ),
             (r#"[{{ GetDefaultInterfaces | exclude "type" "IPv4" | attr "address" }}]"#, "[fd00::7]"),
+            (r#"{{ GetDefaultInterfaces | exclude "type" "IPv4" | attr "address" }}:1"#, "[fd00::7]:1"),
             (r#"{{ GetAllInterfaces | include "flags" "loopback|up" | attr "address" }}"#, "127.0.0.1"),
             (
                 r#"{{ GetAllInterfaces | sort "type,-name" | exclude "name" "lo" | limit 1 | attr "address" }}"#,
