@@ -182,6 +182,7 @@ impl Node for VaultNode {
                 replica.as_ref().map(|replica| disk_warnings(replica)).unwrap_or_default(),
                 public(refusal.into_iter().collect()),
                 public(self.join_warning().into_iter().collect()),
+                public(sealed.then(|| self.replacement_warning()).flatten().into_iter().collect()),
                 public(self.missed_root_rotation.lock().iter().cloned().collect()),
                 public(seals_down.into_iter().collect()),
                 self.settings.seals.warnings(config.as_ref()),

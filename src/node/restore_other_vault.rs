@@ -143,6 +143,17 @@ impl VaultNode {
         self.data_dir().join(REPLACING).exists()
     }
 
+    /// Tells key holders that this node waits for the keys of a snapshot, and not for its own.
+    pub(super) fn replacement_warning(&self) -> Option<String> {
+        self.has_data_to_replace().then(|| {
+            format!(
+                "The snapshot of another vault was restored with -force. Enter the unseal keys of that vault. To \
+                 keep the previous data instead, stop this node and remove snapshots/{STORED_SNAPSHOT} from its \
+                 data directory."
+            )
+        })
+    }
+
     /// Fences this node if it has lost the snapshot that was to replace its data.
     /// It would otherwise look empty, and a new vault could overwrite its identity.
     pub(super) fn fence_if_snapshot_missing(&self) {
