@@ -624,6 +624,13 @@ async fn wrong_servers_and_tokens_are_refused_at_once() {
     let cli = cluster.cli(0).with("VAULT_FROM_TOKEN", "root").with("VAULT_TOKEN", "root");
     let output = cli.run(&["migrate", "vault", from, same]).await.unwrap();
     assert!(output.code == 2 && output.stderr.contains("are the same cluster"), "{output:?}");
+    let swapped = [
+        format!("-from={}", cluster.at(0).url()),
+        format!("-from-ca-cert={}", cluster.pki().ca_file().display()),
+    ];
+    let cli = cli.with("VAULT_FROM_TOKEN", &cluster.keys().root_token);
+    let output = cli.run(&["migrate", "vault", &swapped[0], &swapped[1], same]).await.unwrap();
+    assert!(output.code == 2 && output.stderr.contains("the target is not Keystead"), "{output:?}");
     // A TLS server with a certificate that only `-ca-cert` trusts.
     let from = format!("-from={}", cluster.at(0).url());
     let output =

@@ -34,11 +34,11 @@ fn is_invalid_token(error: &RequestError) -> bool {
 }
 
 impl Api {
-    /// Checks that the server accepts the token. Returns the ID of its cluster, if it tells one.
-    pub async fn check(&self) -> Result<Option<Value>, RequestError> {
+    /// Checks that the server accepts the token. Returns its seal status.
+    pub async fn check(&self) -> Result<Map<String, Value>, RequestError> {
         let status = self.read_once("sys/seal-status").await?;
         self.read_once(OWN_TOKEN).await?;
-        Ok(status.and_then(|mut status| status.remove("cluster_id")))
+        Ok(status.unwrap_or_default())
     }
 
     /// Reads the fields at a path, without retries.

@@ -273,8 +273,18 @@ impl Migration<'_, '_> {
         let source = source.map_err(|error| ("Error connecting to the source", with_source_hint(error)))?;
         let target = self.target.check().await;
         let target = target.map_err(|error| ("Error connecting to the target", error))?;
-        if source.is_some() && source == target {
+        if source.get("cluster_id").is_some_and(|id| target.get("cluster_id") == Some(id)) {
             let text = "-from and -address are the same cluster; set -address or VAULT_ADDR to the new one";
+            return Err(("Nothing was copied", RequestError::Unreadable(text.to_owned())));
+        }
+        // The shell of a Vault operator usually has the address and the token of the old server.
+        if !target
+            .get("version")
+            .and_then(|version| version.as_str())
+            .is_some_and(|v| v.contains("+keystead"))
+        {
+            let text = "the target is not Keystead; set -address or VAULT_ADDR to the new cluster, and -from \
+                        to the old server";
             return Err(("Nothing was copied", RequestError::Unreadable(text.to_owned())));
         }
         Ok(())
@@ -294,7 +304,7 @@ impl Migration<'_, '_> {
         for path in self.selection.unused() {
             self.report(
                 path,
-                "-path selects nothing on both servers; the path of a folder ends with a slash",
+                "-path selects nothing on both servers; a folder ends with a slash, and no path has data/ or *",
             );
         }
         Ok(())

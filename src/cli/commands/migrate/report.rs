@@ -8,6 +8,9 @@ use super::{CopyResult, Pass};
 use crate::cli::output::{self, Document, Format};
 use crate::cli::ui::Ui;
 
+/// Maximum number of copied paths that the report names. A first run usually copies more.
+const MAX_NAMED: usize = 200;
+
 /// Report of a migration: the number of copied items, and each item that was not copied.
 #[derive(Default)]
 pub struct Report {
@@ -20,6 +23,8 @@ pub struct Report {
     failed: BTreeSet<String>,
     /// The paths that `-force` has replaced, with their former difference.
     replaced: BTreeMap<String, String>,
+    /// The copied paths, at most one more than [`MAX_NAMED`]. The target may have deleted them on purpose.
+    added: Vec<String>,
     done: u64,
 }
 
@@ -48,7 +53,12 @@ impl Report {
                 self.add_to_do(path, reason);
             }
             _ if pass == Pass::Compare => {}
-            CopyResult::Copied => row.copied += 1,
+            CopyResult::Copied => {
+                row.copied += 1;
+                if self.added.len() <= MAX_NAMED {
+                    self.added.push(path.to_owned());
+                }
+            }
             CopyResult::Replaced(difference) => {
                 row.copied += 1;
                 self.replaced.insert(path.to_owned(), difference);
@@ -83,6 +93,9 @@ impl Report {
     /// `is_complete` says whether the servers were compared and agree. `result` is the last line.
     pub fn print(mut self, ui: &mut Ui<'_>, format: Format, is_complete: bool, result: &str) -> i32 {
         self.rows.retain(|row| row.copied + row.unchanged + row.failed > 0);
+        if self.added.len() > MAX_NAMED {
+            self.added.clear();
+        }
         if format != Format::Table {
             return output::print(ui, format, self.document(is_complete));
         }
@@ -96,6 +109,7 @@ impl Report {
             [row.kind.to_owned(), row.path.clone()].into_iter().chain(counts).collect()
         };
         table(&["Kind", "Path", "Copied", "Unchanged", "Not Copied"], self.rows.iter().map(row).collect());
+        table(&["Added or Updated"], self.added.iter().map(|path| vec![path.clone()]).collect());
         let replaced = self.replaced.iter().map(|(path, difference)| vec![path.clone(), difference.clone()]);
         table(&["Replaced", "Former Difference"], replaced.collect());
         let issues = self.issues().map(|((path, reason), is_to_do)| {
@@ -124,6 +138,7 @@ impl Report {
         Document::object([
             ("complete", json!(is_complete)),
             ("copied", self.rows.iter().map(row).collect()),
+            ("added", self.added.iter().map(String::as_str).collect()),
             ("replaced", self.replaced.keys().map(String::as_str).collect()),
             ("not_copied", issues.collect()),
         ])
