@@ -24,7 +24,6 @@ use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
@@ -61,7 +60,7 @@ pub(crate) struct SledEngine {
     /// `None` if the database could not be opened again after a full disk.
     segments: RwLock<Option<Segments>>,
     /// Whether a write has found the disk full since the database was opened.
-    was_full: AtomicBool,
+    was_full: Mutex<bool>,
     meter: Arc<SyncMeter>,
 }
 
@@ -79,7 +78,7 @@ impl SledEngine {
     /// [`StorageError::Damaged`] if sled cannot read it.
     pub fn open(dir: &Path) -> Result<Self, StorageError> {
         let segments = RwLock::new(Some(Segments::open(dir)?));
-        Ok(Self { dir: dir.to_owned(), segments, was_full: AtomicBool::new(false), meter: Arc::default() })
+        Ok(Self { dir: dir.to_owned(), segments, was_full: Mutex::new(false), meter: Arc::default() })
     }
 
     /// Calls `work` with the open database.
@@ -92,16 +91,20 @@ impl SledEngine {
 
     /// Calls `work`, which changes the database. It can be repeated after [`StorageError::Full`].
     fn change(&self, work: impl FnOnce(&Segments) -> Result<(), StorageError>) -> Result<(), StorageError> {
-        if self.was_full.load(Ordering::Relaxed) {
-            self.meter.watched(|| self.reopen())?;
-        }
+        self.meter.watched(|| self.reopen_if_full())?;
         let result = self.with(work);
-        self.was_full.store(matches!(result, Err(StorageError::Full { .. })), Ordering::Relaxed);
+        if matches!(result, Err(StorageError::Full { .. })) {
+            *self.was_full.lock() = true;
+        }
         result
     }
 
-    /// Opens the database again if the disk has room. Until then, the old one serves reads.
-    fn reopen(&self) -> Result<(), StorageError> {
+    /// Opens the database again after a full disk. [`StorageError::Full`] while there is no room.
+    fn reopen_if_full(&self) -> Result<(), StorageError> {
+        let mut was_full = self.was_full.lock();
+        if !*was_full {
+            return Ok(());
+        }
         space::check_room_to_open(&self.dir)?;
         // Write a test file, because a disk quota can refuse writes despite free space.
         let path = self.dir.join(ROOM_TEST);
@@ -114,18 +117,28 @@ impl SledEngine {
         }
         *segments = None;
         *segments = Some(Segments::open(&self.dir)?);
+        *was_full = false;
         tracing::info!(path = %self.dir.display(), "the disk has room again; the log was opened again");
         Ok(())
     }
 
     /// Returns up to `length` bytes of a segment; `None` if it was removed.
+    ///
+    /// After a failed write, sled cannot read all of its data. This then waits for room on the disk.
     fn read_up_to(&self, segment: u64, offset: u64, length: usize) -> Result<Option<Bytes>, StorageError> {
-        self.with(|segments| {
+        let read = |segments: &Segments| {
             let trees = segments.trees.read();
             let Some(tree) = trees.get(&segment) else { return Ok(None) };
             let read = catch_damage(&self.dir, || segments.read_tree(tree, offset, length));
             read.map(|bytes| Some(bytes.into()))
-        })
+        };
+        let mut result = self.with(read);
+        while matches!(result, Err(StorageError::Full { .. })) {
+            *self.was_full.lock() = true;
+            thread::sleep(FAILURE_INTERVAL);
+            result = self.reopen_if_full().and_then(|()| self.with(read));
+        }
+        result
     }
 }
 
@@ -515,6 +528,15 @@ mod tests {
         drop(engine);
         let bytes = open(dir.path()).read_all(1).expect("read");
         assert_eq!((bytes.len(), &bytes[69_999..]), (70_004, &b"\x07next"[..]));
+    }
+
+    #[test]
+    fn a_read_opens_the_database_again_after_a_full_disk() {
+        let dir = tempfile::tempdir().expect("tempdir");
+        let engine = open(dir.path());
+        engine.create(1, b"header").expect("created");
+        *engine.segments.write() = None;
+        assert_eq!(engine.read_all(1).expect("read"), &b"header"[..]);
     }
 
     #[test]
