@@ -473,7 +473,8 @@ async fn case_09_a_flood_of_join_requests_disturbs_no_client() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn memory_does_not_grow_with_the_number_of_secrets() {
-    let cluster = Box::pin(one_node().ready()).await.unwrap();
+    // sled fills and frees buffers of 8 MiB, which would hide the growth that this test looks for.
+    let cluster = Box::pin(crate::common::with_segment_files(one_node()).ready()).await.unwrap();
     let node = cluster.at(0);
     // After 4,000 secrets the bounded buffers are nearly full: memtable, request deduplication,
     // caches of rows and paths, and the newest part of the log.

@@ -29,7 +29,7 @@ pub fn allow_rekey_without_token(builder: Builder) -> Builder {
     builder.configure(move |_, config| config.lines.push(line.to_owned()))
 }
 
-/// Stores the Raft log in segment files, for tests that change single bytes of it.
+/// Stores the Raft log in segment files, for tests that depend on its exact bytes or size.
 pub fn with_segment_files(builder: Builder) -> Builder {
     builder.configure(|_, config| config.storage_lines.push("log_engine = \"segments\"".to_owned()))
 }
