@@ -163,8 +163,7 @@ async fn run_transaction(
         } else if let Some(outcome) = commit(call, txn, result, replica).await? {
             return Ok(outcome);
         } else {
-            // A record changed before it was locked, or background work changed it, which takes no
-            // locks.
+            // A record changed before it was locked, or by a restore, which takes no locks.
             metrics::counter!("keystead_core_conflicts_total").increment(1);
             conflicts += 1;
             if conflicts > 1 {
