@@ -237,11 +237,10 @@ async fn ask(target: &JoinTarget, cluster_id: Option<&str>, own: Option<&str>) -
     if let (Some(theirs), Some(ours)) = (theirs, cluster_id)
         && theirs != ours
     {
-        let leader = get(target, "/v1/sys/leader").await;
-        let led = leader.is_ok_and(|leader| interpret_leader(&leader, own).has_leader());
         let epoch = get(target, "/v1/sys/storage/raft/bootstrap/epoch").await.unwrap_or_default();
         let ancestors = epoch.get("ancestors").and_then(Value::as_array);
-        let succeeds = led && ancestors.is_some_and(|all| all.iter().any(|id| id.as_str() == Some(ours)));
+        let descends = ancestors.is_some_and(|all| all.iter().any(|id| id.as_str() == Some(ours)));
+        let succeeds = descends && has_leader_soon(target, own).await;
         let theirs = theirs.to_owned();
         return if succeeds { ClusterState::Recovered(theirs) } else { ClusterState::Foreign(theirs) };
     }
@@ -250,6 +249,21 @@ async fn ask(target: &JoinTarget, cluster_id: Option<&str>, own: Option<&str>) -
         (Some(_), Ok(leader)) => interpret_leader(&leader, own),
         _ => ClusterState::NoLeader,
     }
+}
+
+/// Whether the cluster of a node has a leader. A node that was just unsealed still has to elect one.
+async fn has_leader_soon(target: &JoinTarget, own: Option<&str>) -> bool {
+    const ELECTION_WAIT: Duration = Duration::from_secs(5);
+    const POLL: Duration = Duration::from_millis(100);
+    let elected = async {
+        while !get(target, "/v1/sys/leader")
+            .await
+            .is_ok_and(|leader| interpret_leader(&leader, own).has_leader())
+        {
+            tokio::time::sleep(POLL).await;
+        }
+    };
+    tokio::time::timeout(ELECTION_WAIT, elected).await.is_ok()
 }
 
 /// Interprets the response of `sys/leader`. `own` is the API address of this node.
