@@ -189,7 +189,10 @@ impl Fault {
             }
             Self::Snapshot => {
                 say("reads a snapshot");
-                cluster.at(victim).call("GET", "sys/storage/raft/snapshot", None).await?.ok()?;
+                // A node that still catches up after the previous fault rightly answers 503.
+                let node = cluster.at(victim);
+                let read = || async { node.call("GET", "sys/storage/raft/snapshot", None).await?.ok() };
+                crate::wait::until("a snapshot", HEALTHY, read).await?;
             }
             Self::RollingRestart => {
                 say("all nodes are restarted in turn");
