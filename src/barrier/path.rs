@@ -173,7 +173,7 @@ impl PathSealer {
     /// Calls `work` with the cipher, then overwrites the stack: `aes-siv` leaves copies of the AES
     /// key there.
     ///
-    /// `tests/e2e/memory.rs` finds these copies in a sealed node otherwise.
+    /// `tests/e2e/security/memory.rs` finds these copies in a sealed node otherwise.
     fn with_cipher<R>(&self, work: impl FnOnce(&mut Aes256Siv) -> R) -> R {
         #[inline(never)]
         fn call<R>(key: &PathKey, work: impl FnOnce(&mut Aes256Siv) -> R) -> R {

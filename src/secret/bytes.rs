@@ -108,7 +108,7 @@ mod tests {
         bytes.truncate(3);
         wipe(&mut bytes);
         assert!(bytes.is_empty() && bytes.capacity() >= 40);
-        // Safe code cannot read the spare capacity. `tests/e2e/memory.rs` shows that it is
+        // Safe code cannot read the spare capacity. `tests/e2e/security/memory.rs` shows that it is
         // zeroized.
     }
 

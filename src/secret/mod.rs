@@ -12,7 +12,7 @@
 //!
 //! # Limits
 //! Copies can remain on the stack, in CPU registers, in the memory image of a suspended machine, and
-//! in buffers of TLS and HTTP that received a share or token. `tests/e2e/memory.rs` searches the
+//! in buffers of TLS and HTTP that received a share or token. `tests/e2e/security/memory.rs` searches the
 //! memory of a sealed node for all keys.
 #![cfg_attr(test, allow(clippy::unwrap_used))] // in a test, a panic is the report
 

@@ -1,8 +1,11 @@
-//! Tests for published classes of vulnerabilities in similar systems. `docs/threat-model.md` lists
-//! the numbered cases and the location of the other tests.
+//! Secrets on disks and in memory, floods, and published classes of vulnerabilities in similar
+//! systems. `docs/threat-model.md` lists the numbered cases and the location of the other tests.
 
 mod absent_seal;
 mod control;
 mod echo;
+mod floods;
+mod memory;
 mod paths;
 mod revoked;
+mod secrecy;

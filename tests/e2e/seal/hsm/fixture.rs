@@ -178,7 +178,7 @@ impl Fixture {
 
 /// Path of the forwarding module. The first test that needs it compiles it.
 fn build_forwarding_module() -> PathBuf {
-    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/e2e/hsm/forward.c");
+    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/e2e/seal/hsm/forward.c");
     let directory = Path::new(env!("CARGO_TARGET_TMPDIR"));
     let module = directory.join("forward.so");
     let modified = |path: &Path| fs::metadata(path).and_then(|metadata| metadata.modified()).ok();

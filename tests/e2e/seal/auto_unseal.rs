@@ -1,14 +1,15 @@
 //! Auto-unseal with key files and with a PKCS#11 token, and seal migration.
 
-use crate::hsm::fixture;
 use std::{fs, os::unix::fs::PermissionsExt as _, path::Path, time::Duration};
 
-use crate::common::auto_unseal::{
-    SealKeyFiles, TIMEOUT, enter_shares, has_warning, init, restart_with_seals, start_all,
-    wait_for_seal_status, wait_until_unsealed, with_seals,
+use super::hsm::fixture::{self, Fixture};
+use crate::common::{
+    auto_unseal::{
+        SealKeyFiles, TIMEOUT, enter_shares, has_warning, init, restart_with_seals, start_all,
+        wait_for_seal_status, wait_until_unsealed, with_seals,
+    },
+    one_node, three_nodes, time_limit,
 };
-use crate::common::{one_node, three_nodes, time_limit};
-use crate::hsm::fixture::Fixture;
 use keystead_chaos::{Builder, Cluster, Result, wait};
 use serde_json::{Value, json};
 

@@ -79,8 +79,8 @@ fn visits() -> Vec<Visit> {
                 "sys/mounts/*" if method == "GET" => "sys/mounts/secret".to_owned(),
                 path => path.replace('*', "walk"),
             };
-            // These routes would stop the test. Sealing is tested in `restart.rs`, step-down in
-            // `leadership.rs`. The routes for cluster members are not part of the client API.
+            // These routes would stop the test. The tests in `cluster/` cover sealing and
+            // step-down. The routes for cluster members are not part of the client API.
             let ends = matches!(route.path, "sys/seal" | "sys/step-down" | "auth/token/revoke-self");
             if !ends && route.access != Access::ClusterMember {
                 visits.push(Visit { route: *route, method, path, body: body_for(route, method) });

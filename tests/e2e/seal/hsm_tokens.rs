@@ -1,13 +1,12 @@
 //! Nodes with SoftHSM tokens: comparing and repairing the wrapped root keys, and changes to a token
 //! while nodes run.
 
-use crate::hsm::fixture;
 use std::fs;
 
+use super::hsm::fixture::{self, Fixture};
 use crate::common::auto_unseal::{
     TIMEOUT, has_warning, restart_with_seals, wait_for_seal_status, wait_until_unsealed, with_seals,
 };
-use crate::hsm::fixture::Fixture;
 use keystead_chaos::{Builder, Cli, Cluster, Node, Result, wait};
 use serde_json::{Value, json};
 

@@ -7,7 +7,7 @@ use tokio::{io::AsyncWriteExt as _, process::Command};
 
 use crate::common::{BINARY, ready_cluster};
 
-const GUIDE: &str = include_str!("../../docs/operations.md");
+const GUIDE: &str = include_str!("../../../docs/operations.md");
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// Index of the node on which the commands are typed.
 const NODE: usize = 2;

@@ -1,0 +1,6 @@
+//! Snapshots, their restore, and the recovery after the loss of the quorum. Read `snapshot` first.
+
+mod recover;
+mod restore;
+mod snapshot;
+mod snapshot_auto;

@@ -1,0 +1,8 @@
+//! Compatibility with Vault: independent clients, and comparisons with HashiCorp's `vault`. Read
+//! `vaultrs` first.
+
+mod compat;
+mod hvac;
+mod minio_guide;
+mod proxy;
+mod vaultrs;

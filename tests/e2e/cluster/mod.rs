@@ -1,0 +1,12 @@
+//! Replication: members, leaders, failovers and linearizability. Read `defaults` first.
+
+mod defaults;
+mod external_ca;
+mod failover;
+mod guards;
+mod join;
+mod kills;
+mod leadership;
+mod linearizable;
+mod membership;
+mod restart;

@@ -1,0 +1,12 @@
+//! Unsealing with key shares, HSMs and key services, and the replacement of keys. Read `unseal`
+//! first.
+
+mod auto_unseal;
+mod break_glass;
+mod cluster_unseal;
+mod hsm;
+mod hsm_tokens;
+mod key_services;
+mod pgp;
+mod rekey;
+mod unseal;
