@@ -7,10 +7,7 @@
 
 use std::path::{Path, PathBuf};
 
-use keystead_storage::{
-    StorageError,
-    files::{read_file, write_file_durably},
-};
+use keystead_storage::{StorageError, read_file, write_file_durably};
 use keystead_tls::{ClusterId, NodeKey, PeerName};
 use zeroize::{Zeroize, Zeroizing};
 

@@ -162,7 +162,7 @@ impl Hello {
     /// Decodes a hello message and checks the length of its texts.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let hello: Self = codec::decode(bytes)?;
-        let plausible = hello.node_id.len() <= keystead_tls::peer::NODE_ID_MAX_BYTES
+        let plausible = hello.node_id.len() <= keystead_tls::NODE_ID_MAX_BYTES
             && hello.cluster_addr.len() <= 512
             && hello.version.len() <= 64
             && hello.api_addr.len() <= 512;

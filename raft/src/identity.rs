@@ -6,7 +6,7 @@
 
 use std::path::{Path, PathBuf};
 
-use keystead_storage::{StorageError, datadir::find_data, error::REBUILD, files::write_file_durably};
+use keystead_storage::{REBUILD, StorageError, find_data, write_file_durably};
 use keystead_tls::NodeKey;
 use zeroize::{Zeroize, Zeroizing};
 

@@ -42,71 +42,74 @@
 //! Sources: the [Raft paper](https://raft.github.io/raft.pdf) and [Ongaro's
 //! dissertation](https://github.com/ongardie/dissertation).
 
-pub mod application;
-pub mod autopilot;
-pub mod background;
-pub mod clock;
-pub mod cluster_view;
-pub mod codec;
-pub mod conn;
-pub mod connections;
-pub mod consensus;
-pub mod directory;
-pub mod directory_keys;
-pub mod directory_writer;
-pub mod enrolment;
-pub mod entry;
-pub mod frame;
+mod application;
+mod autopilot;
+mod background;
+mod clock;
+mod cluster_view;
+mod codec;
+mod conn;
+mod connections;
+mod consensus;
+mod directory;
+mod directory_keys;
+mod directory_writer;
+mod enrolment;
+mod entry;
+mod frame;
 #[cfg(test)]
 mod fuzz_tests;
-pub mod handshake;
-pub mod identity;
-pub mod key_transport;
-pub mod leadership;
-pub mod leadership_transfer;
-pub mod log_store;
-pub mod members;
-pub mod network;
-pub mod node_status;
-pub mod peers;
-pub mod pool;
-pub mod proposer;
-pub mod read_index;
-pub mod reconciler;
+mod handshake;
+mod identity;
+mod key_transport;
+mod leadership;
+mod leadership_transfer;
+mod log_store;
+mod members;
+mod network;
+mod node_status;
+mod peers;
+mod pool;
+mod proposer;
+mod read_index;
+mod reconciler;
 pub mod recovery;
-pub mod remote_unseal;
-pub mod replica;
-pub mod root_key_proof;
-pub mod safe_to_stop;
-pub mod server;
-pub mod snapshot_receiver;
-pub mod spool;
-pub mod start;
-pub mod state_machine;
-pub mod state_observer;
-pub mod tls_keys;
-#[allow(missing_docs)] // openraft's macro writes the associated types
-pub mod types;
-pub mod verification;
-pub mod warnings;
-pub mod wire;
+mod remote_unseal;
+mod replica;
+mod root_key_proof;
+mod safe_to_stop;
+mod server;
+mod snapshot_receiver;
+mod spool;
+mod start;
+mod state_machine;
+mod state_observer;
+pub mod test_support;
+mod tls_keys;
+mod types;
+mod verification;
+mod warnings;
+mod wire;
 
 pub use application::{Application, Peer, TagCheck};
 pub use autopilot::{AutopilotState, ServerState};
+pub use clock::wall_ms;
 pub use consensus::{
-    BoxFuture, Consensus, DiskShortage, ForwardError, LeaderInfo, Leadership, ProposeError, ProposeOutcome,
-    ReadBarrier, ReadError,
+    BoxFuture, Consensus, DiskShortage, ForwardError, LeaderInfo, Leadership, MAX_LEADER_WAIT, ProposeError,
+    ProposeOutcome, ReadBarrier, ReadError,
 };
 pub use directory::{
     AutopilotConfig, CaCertificate, Directory, DirectoryMember, KeyRotation, MembershipError, PinnedKey,
 };
+pub use directory_keys::{CertificateRequest, KeyRotationStep};
 pub use enrolment::{Enrolment, EnrolmentError, OwnCertificate};
-pub use identity::{ClusterParams, Identity, random_raft_id};
+pub use handshake::{FEATURE_LEVEL, OLDEST_LEVEL};
+pub use identity::{ClusterParams, Identity, IdentityError, MAX_ENTRY_SIZE, MIN_ENTRY_SIZE, random_raft_id};
 pub use leadership_transfer::StepDownError;
 pub use members::MemberView;
 pub use remote_unseal::{MemberProbe, ProbeResult};
 pub use replica::Replica;
-pub use safe_to_stop::StopSafety;
+pub use safe_to_stop::{RESTART_TEST_TIMEOUT, StopSafety};
 pub use start::{ReplicaConfig, StartError};
 pub use tls_keys::{ClusterTlsKeys, MemberKey};
 pub use verification::{MemberDigest, Verification};

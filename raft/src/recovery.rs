@@ -16,9 +16,8 @@ use std::{
 
 use bytes::Bytes;
 use keystead_storage::{
-    ApplyEntry, ApplyOp, DataDir, EncryptedState, LogEntry, LogId, RaftLog, StorageError, Vote, Write,
-    error::REBUILD,
-    files::{read_file, write_file_durably},
+    ApplyEntry, ApplyOp, DataDir, EncryptedState, LogEntry, LogId, REBUILD, RaftLog, StorageError, Vote,
+    Write, read_file, write_file_durably,
 };
 use keystead_tls::{ClusterCa, ClusterId, PeerName};
 

@@ -15,8 +15,8 @@ use std::{
 use bytes::Bytes;
 use futures_util::{FutureExt as _, Stream, StreamExt as _};
 use keystead_storage::{
-    Applied, ApplyEntry, ApplyOp, DiskWatch, EncryptedState, Installer, LogId, RaftLog, SpaceLevel,
-    StateSnapshot, StorageError, error::REBUILD,
+    Applied, ApplyEntry, ApplyOp, DiskWatch, EncryptedState, Installer, LogId, REBUILD, RaftLog, SpaceLevel,
+    StateSnapshot, StorageError,
 };
 use openraft::{
     OptionalSend,

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use keystead_storage::{Applied, EncryptedState, LogId, Observer, RecordKey, error::REBUILD};
+use keystead_storage::{Applied, EncryptedState, LogId, Observer, REBUILD, RecordKey};
 use keystead_tls::ClusterTls;
 use tokio::sync::watch;
 

@@ -51,7 +51,7 @@ const MAX_MEMORY_PER_ADDRESS: usize = 64 << 20;
 ///
 /// Engines store what they receive, so a longer body cannot fit into a log entry. JSON needs at
 /// most six bytes for one, plus names and braces.
-const MAX_ENGINE_BODY_BYTES: usize = 6 * keystead_raft::identity::MAX_ENTRY_SIZE as usize + (64 << 10);
+const MAX_ENGINE_BODY_BYTES: usize = 6 * keystead_raft::MAX_ENTRY_SIZE as usize + (64 << 10);
 /// Estimated memory for a header in addition to its text. With HTTP/2 header compression, it can be
 /// a single byte on the wire.
 const HEADER_BYTES: usize = 72;

@@ -19,7 +19,7 @@ use std::{collections::BTreeMap, fmt::Write as _};
 
 use bincode::{Decode, Encode};
 use hmac::{Hmac, KeyInit, Mac};
-use keystead_raft::clock::wall_ms;
+use keystead_raft::wall_ms;
 use serde_json::Value;
 use sha2::Sha256;
 

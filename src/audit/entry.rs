@@ -6,7 +6,7 @@ use std::fmt::Write as _;
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use hmac::{Hmac, KeyInit, Mac};
-use keystead_raft::clock::wall_ms;
+use keystead_raft::wall_ms;
 use serde_json::{Map, Value};
 use sha2::{Digest as _, Sha256};
 

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use keystead_tls::keys::certificates_from_pem;
+use keystead_tls::certificates_from_pem;
 use sha2::{Digest, Sha256};
 use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::{GeneralName, ParsedExtension};

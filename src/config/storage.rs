@@ -4,7 +4,7 @@ use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use keystead_raft::identity::MAX_ENTRY_SIZE;
+use keystead_raft::MAX_ENTRY_SIZE;
 use keystead_storage::LogEngineName;
 use zeroize::Zeroizing;
 

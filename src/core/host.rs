@@ -10,7 +10,7 @@ use crate::logical::time::rfc3339;
 ///
 /// Unknown values are left out.
 pub(super) fn info() -> Map<String, Value> {
-    let now_ms = keystead_raft::clock::wall_ms();
+    let now_ms = keystead_raft::wall_ms();
     let mut data = Map::new();
     data.insert("timestamp".to_owned(), rfc3339(now_ms).into());
     data.insert("host".to_owned(), host(now_ms));

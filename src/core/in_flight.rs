@@ -31,7 +31,7 @@ impl InFlightRequest {
     pub fn new(request: &Request) -> Self {
         Self {
             id: request.id.0,
-            started_ms: keystead_raft::clock::wall_ms(),
+            started_ms: keystead_raft::wall_ms(),
             client_address: request.client_address.clone(),
             path: request.path.as_str().into(),
             operation: request.operation.name(),

@@ -50,7 +50,7 @@ pub struct Settings {
 impl Default for Settings {
     fn default() -> Self {
         Self {
-            election_wait: keystead_raft::consensus::MAX_LEADER_WAIT,
+            election_wait: keystead_raft::MAX_LEADER_WAIT,
             unknown_wait: Duration::from_secs(30),
             forward_deadline: Duration::from_secs(60),
             default_lease_ttl_s: DEFAULT_LEASE_TTL_S,

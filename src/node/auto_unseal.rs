@@ -166,7 +166,7 @@ impl Seals {
                 if before.is_none_or(|(known, _)| *known != fault) {
                     tracing::warn!(seal = name, %fault, "a seal does not work");
                 }
-                let since_ms = before.map_or_else(keystead_raft::clock::wall_ms, |(_, since_ms)| *since_ms);
+                let since_ms = before.map_or_else(keystead_raft::wall_ms, |(_, since_ms)| *since_ms);
                 faults.insert(name.to_owned(), (fault, since_ms));
             }
         }

@@ -167,7 +167,7 @@ impl VaultNode {
                     (self.replace_config(&changed, version).await.map_err(failed)?, made)
                 }
                 None => {
-                    let now_ms = keystead_raft::clock::wall_ms();
+                    let now_ms = keystead_raft::wall_ms();
                     let new = config.rotate_root_key(&self.settings.seals.enabled(), now_ms).await;
                     let new =
                         new.map_err(|fault| failed(format!("no seal wraps a new root key: {fault}")))?;

@@ -10,8 +10,7 @@ use std::{
 
 use bytes::Bytes;
 use keystead_raft::{
-    Consensus as _, Identity, Peer, PinnedKey, Replica,
-    directory_keys::{CertificateRequest, KeyRotationStep},
+    CertificateRequest, Consensus as _, Identity, KeyRotationStep, Peer, PinnedKey, Replica,
 };
 use keystead_storage::Write;
 use keystead_tls::{ClusterCa, ClusterId, NodeKey, PeerName, peer_identity};

@@ -7,7 +7,7 @@ use keystead_raft::{
     Application, CaCertificate, Consensus as _, Directory, Identity, PinnedKey, ProposeError, ProposeOutcome,
     Replica,
 };
-use keystead_storage::{Check, DataDir, Txn, Write, datadir::reset_durable_tail, files::write_file_durably};
+use keystead_storage::{Check, DataDir, Txn, Write, reset_durable_tail, write_file_durably};
 use keystead_tls::{ClusterCa, ClusterId, PeerName};
 use zeroize::Zeroizing;
 
@@ -126,7 +126,7 @@ pub(super) fn check_share_numbers(shares: u64, threshold: u64) -> Result<InitPar
     if threshold == 1 && shares > 1 {
         return Err(invalid_config("threshold must be greater than one for multiple shares"));
     }
-    Ok(InitParams { shares, threshold, now_ms: keystead_raft::clock::wall_ms() })
+    Ok(InitParams { shares, threshold, now_ms: keystead_raft::wall_ms() })
 }
 
 /// Proposes the first log entry of a cluster, and retries it while the new leader is not ready.
@@ -334,7 +334,7 @@ impl VaultNode {
                 (cluster_id, cert, ca.cert_der().to_vec(), ca.key_pkcs8_der())
             }
         };
-        let since_ms = keystead_raft::clock::wall_ms();
+        let since_ms = keystead_raft::wall_ms();
         let (ca_number, authorities) = match ca_key.is_empty() {
             true => (0, Vec::new()),
             false => (1, vec![CaCertificate { number: 1, cert_der: ca_cert.clone(), since_ms }]),

@@ -162,7 +162,7 @@ impl VaultNode {
         // repeats it.
         let oldest_level = body.get("oldest_level").map_or(Some(1), level).ok_or_else(invalid)?;
         let plausible = !node_id.is_empty()
-            && node_id.len() <= keystead_tls::peer::NODE_ID_MAX_BYTES
+            && node_id.len() <= keystead_tls::NODE_ID_MAX_BYTES
             && cluster_addr.len() <= 512
             && api_addr.len() <= 512;
         let leader_id = format!("{:016x}", replica.raft_id());

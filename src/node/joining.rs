@@ -11,7 +11,7 @@ use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use keystead_limits::LogRateLimiter;
-use keystead_raft::{Directory, Enrolment, Identity, handshake::OLDEST_LEVEL, random_raft_id};
+use keystead_raft::{Directory, Enrolment, Identity, OLDEST_LEVEL, random_raft_id};
 use keystead_tls::NodeKey;
 use serde_json::{Map, Value, json};
 use tokio::task::AbortHandle;

@@ -139,7 +139,7 @@ pub enum StartError {
     Replica(#[from] keystead_raft::StartError),
     /// The identity file cannot be used.
     #[error(transparent)]
-    Identity(#[from] keystead_raft::identity::IdentityError),
+    Identity(#[from] keystead_raft::IdentityError),
     /// A certificate was requested but not installed, or it is for another node.
     #[error(transparent)]
     Enrolment(#[from] keystead_raft::EnrolmentError),
@@ -508,7 +508,7 @@ fn feature_level() -> u32 {
     if let Some(level) = FORMER_LEVEL.get() {
         return *level;
     }
-    keystead_raft::handshake::FEATURE_LEVEL
+    keystead_raft::FEATURE_LEVEL
 }
 
 /// Finishes a recovery from lost quorum that a crash interrupted.

@@ -191,7 +191,7 @@ impl Node for VaultNode {
             .concat(),
             failure,
             last_snapshot_ms: scheduled.succeeded_ms,
-            server_time_s: keystead_raft::clock::wall_ms() / 1000,
+            server_time_s: keystead_raft::wall_ms() / 1000,
             cluster_name,
             cluster_id,
         }
@@ -258,7 +258,7 @@ impl Node for VaultNode {
     fn ha_nodes(&self) -> Result<Vec<HaNode>, ApiError> {
         let replica = VaultNode::replica(self).ok_or(ApiError::Sealed)?;
         let directory = replica.directory();
-        let now_ms = keystead_raft::clock::wall_ms();
+        let now_ms = keystead_raft::wall_ms();
         let nodes = replica.members.list().into_iter().map(|member| {
             let own = member.raft_id == replica.raft_id();
             let peer = replica.peer_status(member.raft_id);

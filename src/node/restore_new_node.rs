@@ -126,7 +126,7 @@ impl VaultNode {
         self.stored_snapshot.lock().take();
         self.fence_if_snapshot_missing();
         let directory = self.data_dir().join(SET_ASIDE);
-        let path = directory.join(format!("{}.snap", keystead_raft::clock::wall_ms()));
+        let path = directory.join(format!("{}.snap", keystead_raft::wall_ms()));
         let moved = std::fs::create_dir_all(&directory)
             .and_then(|()| std::fs::rename(self.stored_snapshot_path(), &path))
             .and_then(|()| std::fs::File::open(&directory)?.sync_all());

@@ -14,7 +14,7 @@ use std::{
 };
 
 use keystead_raft::{Application as _, Replica};
-use keystead_storage::{DataDir, files::write_file_durably};
+use keystead_storage::{DataDir, write_file_durably};
 
 use super::{
     StartError, VaultNode,

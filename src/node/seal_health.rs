@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use keystead_raft::{Consensus as _, safe_to_stop::RESTART_TEST_TIMEOUT};
+use keystead_raft::{Consensus as _, RESTART_TEST_TIMEOUT};
 use tokio::sync::watch;
 
 use super::{VaultNode, sleep_while_running};
@@ -85,7 +85,7 @@ impl VaultNode {
                     metrics::histogram!("keystead_seal_canary_seconds", "seal" => name.clone())
                         .record(began.elapsed().as_secs_f64());
                     metrics::gauge!("keystead_seal_last_success_time_seconds", "seal" => name)
-                        .set(keystead_raft::clock::wall_ms() as f64 / 1000.0);
+                        .set(keystead_raft::wall_ms() as f64 / 1000.0);
                     self.check_root_key_copy(seal, &sealed.key_id).await.map(|done| wrapped &= done)
                 }
                 Err(fault) => Err(fault),

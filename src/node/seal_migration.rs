@@ -174,7 +174,7 @@ impl VaultNode {
         if !replica.leadership().borrow().is_self {
             return Err("this node does not lead; unseal the leader with -migrate as well".to_owned());
         }
-        let now_ms = keystead_raft::clock::wall_ms();
+        let now_ms = keystead_raft::wall_ms();
         let moved = match approved {
             ApprovedMigration::ToSeals => {
                 let seals = self.settings.seals.enabled();

@@ -155,7 +155,7 @@ impl VaultNode {
         let mut seals = config.seals;
         seals.retain(|other| other.name != entry.name);
         seals.push(entry);
-        let now_ms = keystead_raft::clock::wall_ms();
+        let now_ms = keystead_raft::wall_ms();
         let changed = SealConfig::signed(vault_id, generation, seals, config.recovery, now_ms, keys.root());
         let done = self.replace_config(&changed, version).await?;
         if done {
@@ -185,7 +185,7 @@ impl VaultNode {
         if gone.is_empty() || !kept.iter().any(|entry| works(&entry.name)) {
             return Ok(());
         }
-        let now_ms = keystead_raft::clock::wall_ms();
+        let now_ms = keystead_raft::wall_ms();
         let (vault_id, generation) = (config.vault_id, config.root_generation);
         let changed = SealConfig::signed(vault_id, generation, kept, config.recovery, now_ms, keys.root());
         if self.replace_config(&changed, version).await? {

@@ -10,7 +10,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use keystead_raft::{Consensus as _, clock::wall_ms};
+use keystead_raft::{Consensus as _, wall_ms};
 use keystead_storage::{
     EncryptedState, Manifest, SnapshotJob, SnapshotPipe, SpaceLevel, StorageError, units,
 };

@@ -158,7 +158,7 @@ pub fn install(
         .map_err(|e| CommandError(format!("cannot read {}: {e}", data_dir.display())))?;
     refuse_root(data_dir)?;
     // `DataDir::open` would also turn any other directory into a data directory.
-    let is_data_dir = keystead_storage::datadir::read_format(data_dir)?.is_some();
+    let is_data_dir = keystead_storage::read_format(data_dir)?.is_some();
     let _locked = is_data_dir.then(|| DataDir::open(data_dir)).transpose()?;
     if let Some(mut identity) = Identity::load(data_dir)? {
         check_member(&identity, None)?;

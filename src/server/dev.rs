@@ -117,7 +117,7 @@ fn dev_tls(address: &ListenAddress, dir: &Path) -> Result<DevTls, CommandError> 
         ["vault-ca.pem", "vault-cert.pem", "vault-key.pem"].map(|name| dir.join(name));
     std::fs::write(&ca_file, &ca)?;
     std::fs::write(&cert_file, cert)?;
-    keystead_storage::files::write_file_durably(&key_file, key.as_bytes(), 0o600)?;
+    keystead_storage::write_file_durably(&key_file, key.as_bytes(), 0o600)?;
     Ok(DevTls { listener: ListenerTls::new(cert_file, key_file), ca_file })
 }
 
@@ -196,7 +196,7 @@ fn spawn(args: &ServerArgs, dir: &Path) -> Result<Vec<DevNode>, CommandError> {
         issue::issue_certificate(&ca, &ca_key, &["localhost".to_owned()], &[ip], CERTIFICATE_DAYS)?;
     let (cert_file, key_file) = (tls.join("api.pem"), tls.join("api-key.pem"));
     std::fs::write(&cert_file, cert)?;
-    keystead_storage::files::write_file_durably(&key_file, key.as_bytes(), 0o600)?;
+    keystead_storage::write_file_durably(&key_file, key.as_bytes(), 0o600)?;
 
     let port = |n: u32| -> Result<(u16, u16), CommandError> {
         let offset = u16::try_from(n * 2)?;

@@ -13,7 +13,7 @@ use keystead_raft::{
     Identity,
     recovery::{self, RecoveryMode},
 };
-use keystead_storage::{DataDir, files::read_file};
+use keystead_storage::{DataDir, read_file};
 use serde::Deserialize;
 
 use super::{

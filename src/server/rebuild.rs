@@ -10,11 +10,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use keystead_raft::{Identity, identity::IdentityError};
-use keystead_storage::{
-    datadir::DataDirReset,
-    files::{read_file, write_file_durably},
-};
+use keystead_raft::{Identity, IdentityError};
+use keystead_storage::{DataDirReset, read_file, write_file_durably};
 use serde_json::Value;
 
 use super::{CommandError, refuse_root, start::join_target};
@@ -190,7 +187,7 @@ impl Rebuild {
         if entries.all(|entry| entry.file_name().to_string_lossy().starts_with("spool")) {
             return Ok(None);
         }
-        let kept = self.data_dir.join(format!("snapshots-kept-{}", keystead_raft::clock::wall_ms()));
+        let kept = self.data_dir.join(format!("snapshots-kept-{}", keystead_raft::wall_ms()));
         std::fs::rename(&snapshots, &kept)
             .map_err(|e| CommandError(format!("cannot rename {}: {e}", snapshots.display())))?;
         Ok(Some(kept))

@@ -9,11 +9,7 @@ use std::path::{Path, PathBuf};
 
 pub use keystead_raft::recovery::RecoveryMode;
 use keystead_raft::{Identity, recovery};
-use keystead_storage::{
-    DataDir, StorageError,
-    datadir::refuse_vault_data,
-    files::{read_file, write_file_durably},
-};
+use keystead_storage::{DataDir, StorageError, read_file, refuse_vault_data, write_file_durably};
 use serde::{Deserialize, Serialize};
 
 use super::rebuild::{RetryJoinPeer, ask_peers};

@@ -59,7 +59,7 @@ fn check(paths: &[PathBuf]) -> Result<(), CommandError> {
         }
     }
     if let StorageConfig::Raft(raft) = &config.storage {
-        let found = keystead_storage::datadir::read_format(&raft.path)?;
+        let found = keystead_storage::read_format(&raft.path)?;
         if let (Some(found), Some(configured)) = (found, raft.log_engine)
             && found != configured
         {

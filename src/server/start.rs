@@ -6,14 +6,8 @@ use std::{
     sync::Arc,
 };
 
-use keystead_raft::{
-    ClusterParams, Identity,
-    identity::{MAX_ENTRY_SIZE, MIN_ENTRY_SIZE},
-};
-use keystead_storage::{
-    DataDir, StorageError,
-    files::{read_file, write_file_durably},
-};
+use keystead_raft::{ClusterParams, Identity, MAX_ENTRY_SIZE, MIN_ENTRY_SIZE};
+use keystead_storage::{DataDir, StorageError, read_file, write_file_durably};
 use keystead_tls::ClientTls;
 use tokio::sync::watch;
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use keystead_storage::{RecordKey, Version, cache::Cache};
+use keystead_storage::{Cache, RecordKey, Version};
 
 use super::{TokenHash, TokenRecord};
 

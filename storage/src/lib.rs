@@ -28,32 +28,24 @@
 //! implementation of the log in `log/`. Then that of the state: `apply`, `memtable`, `flusher`,
 //! `tree`, `state_dir`, `shared_state`, [`tree_state`]. Then [`snapshot`] and `restore_commit`.
 
-pub mod cache;
-pub mod datadir;
-pub mod disk_watch;
-pub mod encrypted_state;
-pub mod error;
-pub mod files;
-pub mod ids;
-pub mod keys;
-pub mod log;
-pub mod safety;
-pub mod snapshot;
-pub mod space;
-pub mod state;
-pub mod tree_state;
-pub mod txn;
-pub mod units;
-
 mod apply;
 mod bulk_load;
+mod cache;
 mod codec;
+mod datadir;
 mod digest;
+mod disk_watch;
+mod encrypted_state;
+mod error;
+mod files;
 mod flusher;
 mod folder_rows;
 mod fsync_failure;
 #[cfg(test)]
 mod fuzz_tests;
+mod ids;
+mod keys;
+mod log;
 mod memtable;
 mod open;
 mod panics;
@@ -61,17 +53,28 @@ mod request_dedup;
 mod restore_chunks;
 mod restore_commit;
 mod row;
+mod safety;
 mod scan;
 mod shared_state;
+mod snapshot;
+mod space;
+mod state;
 mod state_dir;
 mod sync_meter;
 mod tree;
 mod tree_snapshot;
+mod tree_state;
+mod txn;
+pub mod units;
 
-pub use datadir::DataDir;
+pub use cache::Cache;
+pub use datadir::{
+    DataDir, DataDirReset, FORMAT, find_data, read_format, refuse_vault_data, reset_durable_tail,
+};
 pub use disk_watch::{DiskStatus, DiskWatch, SLOW_SYNC};
 pub use encrypted_state::EncryptedState;
-pub use error::StorageError;
+pub use error::{REBUILD, StorageError};
+pub use files::{read_file, write_file_durably};
 pub use ids::{LogId, RequestId, Version, Vote};
 pub use keys::{FolderKey, InvalidKey, RecordKey};
 pub use log::{Done, LogBounds, LogEngineName, LogEntry, RaftLog, SegmentLog, SyncStats};

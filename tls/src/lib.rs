@@ -22,19 +22,19 @@
 
 #![cfg_attr(test, allow(clippy::unwrap_used))] // in a test, a panic is the report
 
-pub mod api_client;
-pub mod api_listener;
-pub mod client_chain;
+mod api_client;
+mod api_listener;
+mod client_chain;
 mod cluster_ca;
-pub mod cluster_port;
-pub mod error;
+mod cluster_port;
+mod error;
 pub mod external_ca;
 pub mod issue;
-pub mod keys;
-pub mod node_key;
-pub mod peer;
+mod keys;
+mod node_key;
+mod peer;
 mod public_key;
-pub mod renewal;
+mod renewal;
 
 use std::sync::Arc;
 
@@ -44,8 +44,9 @@ pub use api_client::ClientTls;
 pub use api_listener::{ApiTls, ApiTlsFiles, FileVersions, MinVersion};
 pub use client_chain::{ChainError, verify_client_chain};
 pub use cluster_ca::ClusterCa;
-pub use cluster_port::{ClusterTls, PeerPolicy, channel_binding};
+pub use cluster_port::{ALPN, ClusterTls, PeerPolicy, channel_binding};
 pub use error::{Error, Result};
+pub use keys::certificates_from_pem;
 pub use node_key::NodeKey;
 pub use peer::{ClusterId, NODE_ID_MAX_BYTES, PeerIdentity, PeerName, connected_peer, peer_identity};
 pub use renewal::renew_from_s;

@@ -77,7 +77,7 @@ impl RefusedPin {
         let temporary = path.with_extension("new");
         let mut file =
             fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
-        let now_s = keystead_raft::clock::wall_ms() / 1000;
+        let now_s = keystead_raft::wall_ms() / 1000;
         file.write_all(format!("{HEAD}\nserial {serial}\nunix time {now_s}\n").as_bytes())?;
         file.sync_all()?;
         fs::rename(&temporary, path)?;

@@ -5,10 +5,7 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use keystead_storage::{
-    LogEngineName, StorageError,
-    datadir::{FORMAT, read_format},
-};
+use keystead_storage::{FORMAT, LogEngineName, StorageError, read_format};
 use rustix::fs::Access;
 
 use super::{Check, Status};

@@ -13,7 +13,7 @@ use std::{
 use keystead_chaos::Faults;
 use keystead_storage::{
     DataDir, EncryptedState, LogEngineName, LogId, Manifest, RaftLog, SegmentLog, SnapshotFile, StorageError,
-    TreeState, files::write_file_durably,
+    TreeState, write_file_durably,
 };
 
 use crate::{

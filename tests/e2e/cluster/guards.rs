@@ -1,5 +1,5 @@
 //! Each of these tests fails when the safety mechanism that it covers is switched off (see
-//! `keystead_storage::safety`); `tests/run` checks that. The test for request deduplication is
+//! `keystead_storage::Safety`); `tests/run` checks that. The test for request deduplication is
 //! `a_write_runs_once_when_the_leader_dies_before_it_answers` in `failover.rs`.
 
 use std::{

@@ -2,7 +2,7 @@
 //! lost write and no write that runs twice.
 //!
 //! `KEYSTEAD_TESTS_SEED=<number>` repeats a schedule. If a safety mechanism is switched off (see
-//! `keystead_storage::safety`), its test must detect that within a minute.
+//! `keystead_storage::Safety`), its test must detect that within a minute.
 
 use crate::common::three_nodes;
 use std::time::{Duration, Instant};

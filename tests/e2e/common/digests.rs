@@ -4,7 +4,7 @@
 use std::{cell::Cell, path::Path, time::Duration};
 
 use keystead_chaos::{Cluster, wait};
-use keystead_raft::entry::{self, Payload};
+use keystead_raft::test_support::entry::{self, Payload};
 use keystead_storage::{ApplyEntry, ApplyOp, DataDir, EncryptedState as _, LogEntry, LogId, RaftLog as _};
 
 /// Time without a newly applied entry after which the nodes count as idle.

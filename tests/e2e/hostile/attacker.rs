@@ -7,12 +7,12 @@ use std::{io, net::SocketAddr, path::Path, sync::Arc, time::Duration};
 use bytes::{BufMut, Bytes, BytesMut};
 use keystead_chaos::NodeConfig;
 use keystead_raft::{
-    Identity, codec,
-    conn::Method,
-    frame::{self, Frame, Kind},
-    handshake::{Channel, FEATURE_LEVEL, Hello, Refusal},
-    key_transport,
-    root_key_proof::KeyHashes,
+    FEATURE_LEVEL, Identity,
+    test_support::{
+        Channel, Hello, KeyHashes, Method, Refusal, codec,
+        frame::{self, Frame, Kind},
+        root_key_transport,
+    },
 };
 use keystead_tls::{ClusterId, ClusterTls, PeerIdentity, PeerPolicy, connected_peer};
 use tokio::{io::AsyncWriteExt as _, net::TcpStream};
@@ -145,7 +145,7 @@ impl Connection {
     /// Nodes transfer root keys in this way.
     pub async fn call_encrypted(&mut self, method: Method, body: &[u8]) -> Result<Bytes, String> {
         let key = self.call(Method::OfferKey, b"").await?;
-        let message = key_transport::encrypt(&key, &self.key_hashes, body).unwrap();
+        let message = root_key_transport::encrypt(&key, &self.key_hashes, body).unwrap();
         self.call(method, &message).await
     }
 

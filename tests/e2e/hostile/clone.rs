@@ -5,7 +5,7 @@ use std::{path::PathBuf, time::Duration};
 
 use bytes::{Bytes, BytesMut};
 use keystead_chaos::{Cluster, node::copy_directory, ports, wait};
-use keystead_raft::{conn::Method, frame, handshake::Channel};
+use keystead_raft::test_support::{Channel, Method, frame};
 use keystead_storage::{DataDir, RaftLog as _, SegmentLog};
 use serde_json::json;
 
@@ -177,7 +177,7 @@ async fn case_29_a_removed_member_loses_its_connections() {
         wait::until("the removal to be known", TIMEOUT, || async {
             // Either the TLS handshake or the response to the hello message may refuse.
             let Ok(mut stream) = attacker.connect(to).await else { return Ok(()) };
-            let hello = keystead_raft::codec::encode(&attacker.hello(Channel::Control));
+            let hello = keystead_raft::test_support::codec::encode(&attacker.hello(Channel::Control));
             drop(attacker::send(&mut stream, frame::Kind::Hello, 0, &hello).await);
             match attacker::receive(&mut stream).await {
                 Ok(Some(frame)) if frame.kind == frame::Kind::Hello => Err("the hello message was accepted"),
@@ -199,7 +199,7 @@ async fn stolen_commands(copy: PathBuf) -> Vec<Bytes> {
         records
             .into_iter()
             .map(|record| record.payload)
-            .filter(|p| keystead_raft::entry::is_command(p))
+            .filter(|p| keystead_raft::test_support::entry::is_command(p))
             .collect()
     };
     tokio::task::spawn_blocking(read).await.unwrap()

@@ -5,7 +5,7 @@ use crate::common::ready_cluster;
 use std::{path::PathBuf, time::Duration};
 
 use keystead_chaos::{Cluster, Load, load::WriteOutcome, wait};
-use keystead_raft::handshake::{Channel, Refusal};
+use keystead_raft::test_support::{Channel, Refusal};
 use serde_json::{Value, json};
 
 use super::attacker::Attacker;

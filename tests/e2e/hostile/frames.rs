@@ -4,11 +4,9 @@ use crate::common::ready_cluster;
 use std::{net::SocketAddr, time::Duration};
 
 use keystead_chaos::{Cluster, node::copy_directory, process::resident_kib, raw};
-use keystead_raft::{
-    codec,
-    conn::Method,
+use keystead_raft::test_support::{
+    Channel, Method, Refusal, codec,
     frame::{self, Kind},
-    handshake::{Channel, Refusal},
 };
 use tokio::io::AsyncWriteExt as _;
 

@@ -82,7 +82,7 @@ async fn members_identify_each_other_and_share_a_channel_binding() {
     assert_eq!(connected_peer(client_end).unwrap().name, name(1));
     assert_eq!(*channel_binding(server_end).unwrap(), *channel_binding(client_end).unwrap());
     assert_eq!(client_end.protocol_version(), Some(rustls::ProtocolVersion::TLSv1_3));
-    assert_eq!(client_end.alpn_protocol(), Some(keystead_tls::cluster_port::ALPN));
+    assert_eq!(client_end.alpn_protocol(), Some(keystead_tls::ALPN));
     let group = client_end.negotiated_key_exchange_group().unwrap().name();
     assert_eq!(group, rustls::NamedGroup::X25519MLKEM768);
 

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use keystead_chaos::drill::{Backup, Drill, Settings};
 use keystead_chaos::drill_result::{Measurement, RestoredSnapshot, Verdict, millis, precise_millis};
-use keystead_raft::clock::wall_ms;
+use keystead_raft::wall_ms;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::runtime::Runtime;

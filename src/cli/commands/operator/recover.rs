@@ -262,7 +262,7 @@ fn next_steps(node_id: &str, cluster_id: &str, epoch: u64, external_ca: bool, mo
 mod tests {
     use std::{sync::mpsc, time::Duration};
 
-    use keystead_raft::{ClusterParams, Directory, Identity, entry};
+    use keystead_raft::{ClusterParams, Directory, Identity, test_support::entry};
     use keystead_storage::{
         ApplyEntry, ApplyOp, Command, DataDir, Done, EncryptedState as _, LogEntry, LogId, RaftLog as _,
         RecordKey, Txn, Write,

@@ -136,7 +136,7 @@ fn back_up(
 ) -> Result<Option<PathBuf>, i32> {
     // The server reports the problem with an invalid file.
     let Some(meta) = File::open(path).ok().and_then(|file| read_meta(file).ok()) else { return Ok(None) };
-    let now = rfc3339(keystead_raft::clock::wall_ms());
+    let now = rfc3339(keystead_raft::wall_ms());
     let flags = &invocation.flags;
     let tokens = match (flags.bool("revoke-tokens"), flags.bool("force")) {
         (true, _) => "All tokens become invalid.",

@@ -106,7 +106,7 @@ impl PendingFile {
             && existing_snapshot(&self.temporary)? != Some(vault)
         {
             let mut name = self.path.clone().into_os_string();
-            name.push(format!(".replaced-{}", keystead_raft::clock::wall_ms()));
+            name.push(format!(".replaced-{}", keystead_raft::wall_ms()));
             std::fs::rename(&self.path, &name)?;
             kept = Some(name.into());
         }

@@ -1,0 +1,27 @@
+//! Frames, messages and log entries, for tests that act as a hostile node or read a node's log.
+//!
+//! The vault itself needs none of this.
+
+pub use crate::conn::Method;
+pub use crate::handshake::{Channel, Hello, Refusal};
+pub use crate::root_key_proof::KeyHashes;
+
+/// Encoding of messages.
+pub mod codec {
+    pub use crate::codec::{DecodeError, decode, encode};
+}
+
+/// Log entries.
+pub mod entry {
+    pub use crate::entry::{Payload, decode, encode_blank, is_command, to_command};
+}
+
+/// Frames of the cluster port.
+pub mod frame {
+    pub use crate::frame::{Frame, HELLO_LIMIT, Kind, REPLICATION_LIMIT, REQUEST_LIMIT, read, write};
+}
+
+/// Encryption of a root key to another node.
+pub mod root_key_transport {
+    pub use crate::key_transport::encrypt;
+}
