@@ -78,7 +78,7 @@ pub trait Application: Send + Sync + 'static {
     /// A text for the peer.
     fn unseal(&self, peer: Peer, secret: Zeroizing<Vec<u8>>) -> BoxFuture<'_, Result<(), String>>;
     /// Certifies and pins a new TLS key of a member, on the leader.
-    /// The request is a [`CertificateRequest`](crate::directory_keys::CertificateRequest), the
+    /// The request is a [`CertificateRequest`](crate::keys::accepted::CertificateRequest), the
     /// answer the certificate in DER.
     ///
     /// # Errors

@@ -9,9 +9,12 @@ use keystead_storage::{EncryptedState, RaftLog};
 use tokio::sync::watch;
 
 use crate::{
-    clock::ClusterClock, cluster_view::ClusterView, conn::Method, connections::Connections,
-    directory::DirectoryMember, directory_writer::DirectoryWriter, handshake::Channel, pool::Pool,
-    spool::Spools, types::TypeConfig,
+    clock::ClusterClock,
+    cluster_view::ClusterView,
+    membership::{directory::DirectoryMember, directory_writer::DirectoryWriter},
+    state::spool::Spools,
+    transport::{conn::Method, handshake::Channel, incoming::Connections, pool::Pool},
+    types::TypeConfig,
 };
 
 const INTERVAL: Duration = Duration::from_secs(1);

@@ -11,11 +11,10 @@ use tokio::sync::watch;
 use crate::{
     clock::wall_ms,
     consensus::Leadership,
-    directory::{Directory, DirectoryCache},
-    handshake::LocalNode,
-    node_status::{LocalStatus, NodeStatus},
-    peers::Peers,
-    state_machine::Raft,
+    leadership::node_status::{LocalStatus, NodeStatus},
+    membership::directory::{Directory, DirectoryCache},
+    state::machine::Raft,
+    transport::{handshake::LocalNode, peers::Peers},
     types::to_storage,
 };
 

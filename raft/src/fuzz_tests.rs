@@ -18,12 +18,14 @@ use openraft::{
 
 use crate::{
     codec::{self, DecodeError},
-    directory::Directory,
-    entry::{self, Body, EncodedBody, Header, Payload},
-    frame::{self, Frame, Kind},
-    handshake::{Channel, Hello, Refusal},
+    log::entry::{self, Body, EncodedBody, Header, Payload},
+    membership::directory::Directory,
+    transport::{
+        frame::{self, Frame, Kind},
+        handshake::{Channel, Hello, Refusal},
+        wire,
+    },
     types::{Member, Proposal, RaftEntry, RaftMembership, from_storage, vote_from_storage},
-    wire,
 };
 
 /// bincode allocates at most 4 MiB. openraft's entries need more memory than their encoding.
@@ -154,7 +156,7 @@ fn vote(committed: bool) -> crate::types::RaftVote {
 }
 
 fn directory() -> Bytes {
-    crate::directory::tests::sample().encode(|_| Ok::<_, DecodeError>([4; 32])).expect("signed")
+    crate::membership::directory::tests::sample().encode(|_| Ok::<_, DecodeError>([4; 32])).expect("signed")
 }
 
 #[test]

@@ -27,89 +27,59 @@
 //! - *Fence*: stops a node for good after a failure that makes its state unreliable.
 //!
 //! # Reading order
-//! - Interfaces: [`consensus`], [`application`], [`replica`], and [`start`], which creates all
-//!   parts.
-//! - A write: [`proposer`], [`entry`], [`log_store`], [`state_machine`], [`state_observer`].
-//! - A read: [`read_index`] (Raft dissertation, section 6.4).
-//! - The cluster port: [`frame`], [`handshake`], [`conn`], [`pool`], [`server`], [`network`],
-//!   [`wire`].
-//! - Leadership: [`leadership`], [`leadership_transfer`] (dissertation, section 3.10),
-//!   [`node_status`].
-//! - Members: [`directory`], [`members`], [`reconciler`] (Raft paper, section 6), [`autopilot`],
-//!   [`safe_to_stop`].
-//! - Operation: [`tls_keys`], [`remote_unseal`], [`verification`], [`warnings`], [`recovery`].
+//! 1. The interfaces: `consensus`, `application` and `replica`. `start` creates all parts.
+//! 2. `log/` and `state/`: a write, from its proposal until it is applied.
+//! 3. `leadership/`: elections, leadership transfer (Raft dissertation, section 3.10), and
+//!    linearizable reads (section 6.4).
+//! 4. `transport/`: the cluster port.
+//! 5. `membership/`: the directory, changes of members (Raft paper, section 6), autopilot.
+//! 6. `keys/`: TLS keys of the cluster port, and the root key between nodes.
+//! 7. [`recovery`] from a lost quorum.
 //!
 //! Sources: the [Raft paper](https://raft.github.io/raft.pdf) and [Ongaro's
 //! dissertation](https://github.com/ongardie/dissertation).
 
 mod application;
-mod autopilot;
 mod background;
 mod clock;
 mod cluster_view;
 mod codec;
-mod conn;
-mod connections;
 mod consensus;
-mod directory;
-mod directory_keys;
-mod directory_writer;
-mod enrolment;
-mod entry;
-mod frame;
 #[cfg(test)]
 mod fuzz_tests;
-mod handshake;
-mod identity;
-mod key_transport;
+mod keys;
 mod leadership;
-mod leadership_transfer;
-mod log_store;
-mod members;
-mod network;
-mod node_status;
-mod peers;
-mod pool;
-mod proposer;
-mod read_index;
-mod reconciler;
+mod log;
+mod membership;
 pub mod recovery;
-mod remote_unseal;
 mod replica;
-mod root_key_proof;
-mod safe_to_stop;
-mod server;
-mod snapshot_receiver;
-mod spool;
 mod start;
-mod state_machine;
-mod state_observer;
+mod state;
 pub mod test_support;
-mod tls_keys;
+mod transport;
 mod types;
-mod verification;
-mod warnings;
-mod wire;
 
 pub use application::{Application, Peer, TagCheck};
-pub use autopilot::{AutopilotState, ServerState};
 pub use clock::wall_ms;
 pub use consensus::{
     BoxFuture, Consensus, DiskShortage, ForwardError, LeaderInfo, Leadership, MAX_LEADER_WAIT, ProposeError,
     ProposeOutcome, ReadBarrier, ReadError,
 };
-pub use directory::{
+pub use keys::accepted::{CertificateRequest, KeyRotationStep};
+pub use keys::enrolment::{Enrolment, EnrolmentError, OwnCertificate};
+pub use keys::remote_unseal::{MemberProbe, ProbeResult};
+pub use keys::rotation::{ClusterTlsKeys, MemberKey};
+pub use leadership::transfer::StepDownError;
+pub use membership::autopilot::{AutopilotState, ServerState};
+pub use membership::changes::MemberView;
+pub use membership::directory::{
     AutopilotConfig, CaCertificate, Directory, DirectoryMember, KeyRotation, MembershipError, PinnedKey,
 };
-pub use directory_keys::{CertificateRequest, KeyRotationStep};
-pub use enrolment::{Enrolment, EnrolmentError, OwnCertificate};
-pub use handshake::{FEATURE_LEVEL, OLDEST_LEVEL};
-pub use identity::{ClusterParams, Identity, IdentityError, MAX_ENTRY_SIZE, MIN_ENTRY_SIZE, random_raft_id};
-pub use leadership_transfer::StepDownError;
-pub use members::MemberView;
-pub use remote_unseal::{MemberProbe, ProbeResult};
+pub use membership::identity::{
+    ClusterParams, Identity, IdentityError, MAX_ENTRY_SIZE, MIN_ENTRY_SIZE, random_raft_id,
+};
+pub use membership::safe_to_stop::{RESTART_TEST_TIMEOUT, StopSafety};
 pub use replica::Replica;
-pub use safe_to_stop::{RESTART_TEST_TIMEOUT, StopSafety};
 pub use start::{ReplicaConfig, StartError};
-pub use tls_keys::{ClusterTlsKeys, MemberKey};
-pub use verification::{MemberDigest, Verification};
+pub use state::verification::{MemberDigest, Verification};
+pub use transport::handshake::{FEATURE_LEVEL, OLDEST_LEVEL};

@@ -23,10 +23,12 @@ use keystead_tls::{ClusterCa, ClusterId, PeerName};
 
 use crate::{
     codec::DecodeError,
-    directory::Directory,
-    entry::{self, Body, Payload},
-    identity::{Identity, IdentityError, decode_file, encode_file},
-    state_machine::ClusterEpoch,
+    log::entry::{self, Body, Payload},
+    membership::{
+        directory::Directory,
+        identity::{Identity, IdentityError, decode_file, encode_file},
+    },
+    state::machine::ClusterEpoch,
     types::{Member, RaftMembership},
 };
 
@@ -394,8 +396,8 @@ mod tests {
 
     use super::*;
     use crate::{
-        entry::{EncodedBody, Header},
-        identity::ClusterParams,
+        log::entry::{EncodedBody, Header},
+        membership::identity::ClusterParams,
     };
 
     fn membership(ids: &[u64]) -> Bytes {

@@ -13,32 +13,32 @@ use tokio::{runtime::Runtime, sync::watch};
 
 use crate::{
     application::Application,
-    autopilot::Autopilot,
     clock::ClusterClock,
     cluster_view::ClusterView,
-    conn::{CallError, Method},
-    connections::Connections,
     consensus::{
         BoxFuture, Consensus, DiskShortage, ForwardError, Leadership, MAX_LEADER_WAIT, ProposeError,
         ProposeOutcome, ReadBarrier, ReadError, wait_until_leader_replaced,
     },
-    directory::Directory,
-    handshake::Channel,
-    identity::ClusterParams,
-    leadership_transfer::LeadershipTransfers,
-    members::Members,
-    node_status::{LocalStatus, NodeStatus},
-    peers::PeerStatus,
-    pool::Pool,
-    proposer::Proposer,
-    read_index::ReadIndex,
-    remote_unseal::RemoteUnseal,
-    state_machine::ClusterEpoch,
-    state_observer::read_directory,
-    tls_keys::TlsKeys,
+    keys::{remote_unseal::RemoteUnseal, rotation::TlsKeys},
+    leadership::{
+        node_status::{LocalStatus, NodeStatus},
+        read_index::ReadIndex,
+        transfer::LeadershipTransfers,
+    },
+    log::proposer::Proposer,
+    membership::{
+        autopilot::Autopilot, changes::Members, directory::Directory, identity::ClusterParams,
+        warnings::MemberWarnings,
+    },
+    state::{machine::ClusterEpoch, observer::read_directory, verification::Verifier},
+    transport::{
+        conn::{CallError, Method},
+        handshake::Channel,
+        incoming::Connections,
+        peers::PeerStatus,
+        pool::Pool,
+    },
     types::Member,
-    verification::Verifier,
-    warnings::MemberWarnings,
 };
 
 /// Time for which connections stay open that were authenticated with the former root key.

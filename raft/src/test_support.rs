@@ -2,9 +2,13 @@
 //!
 //! The vault itself needs none of this.
 
-pub use crate::conn::Method;
-pub use crate::handshake::{Channel, Hello, Refusal};
-pub use crate::root_key_proof::KeyHashes;
+pub use crate::{
+    keys::root_key_proof::KeyHashes,
+    transport::{
+        conn::Method,
+        handshake::{Channel, Hello, Refusal},
+    },
+};
 
 /// Encoding of messages.
 pub mod codec {
@@ -13,15 +17,17 @@ pub mod codec {
 
 /// Log entries.
 pub mod entry {
-    pub use crate::entry::{Payload, decode, encode_blank, is_command, to_command};
+    pub use crate::log::entry::{Payload, decode, encode_blank, is_command, to_command};
 }
 
 /// Frames of the cluster port.
 pub mod frame {
-    pub use crate::frame::{Frame, HELLO_LIMIT, Kind, REPLICATION_LIMIT, REQUEST_LIMIT, read, write};
+    pub use crate::transport::frame::{
+        Frame, HELLO_LIMIT, Kind, REPLICATION_LIMIT, REQUEST_LIMIT, read, write,
+    };
 }
 
 /// Encryption of a root key to another node.
 pub mod root_key_transport {
-    pub use crate::key_transport::encrypt;
+    pub use crate::keys::root_key_transport::encrypt;
 }

@@ -1,6 +1,6 @@
 //! openraft's type parameters, and conversions to the types of the storage crate.
 //!
-//! openraft's types never reach a disk or another node. [`crate::entry`] and [`crate::wire`] encode
+//! openraft's types never reach a disk or another node. [`crate::log::entry`] and [`crate::transport::wire`] encode
 //! them in versioned formats of their own.
 
 use std::{fmt, io};

@@ -8,18 +8,26 @@ use std::io::Write;
 use bytes::Bytes;
 use keystead_fuzz::{Bounds, check};
 
-use crate::codec;
-use crate::ids::{LogId, RequestId, Version, Vote};
-use crate::keys::{FolderKey, RecordKey};
-use crate::log::LogEntry;
-use crate::log::frame::{self, ControlRecord, LogState, SegmentHeader};
-use crate::log::replay::Replay;
-use crate::request_dedup::{AppliedRequest, DedupStart, RequestDedup};
-use crate::row::{self, Folder, Row};
-use crate::snapshot::fuzz::{Item, SnapshotWriter, items, write_items};
-use crate::snapshot::{CHUNK_BYTES, Manifest, SnapshotFile};
-use crate::state::{Applied, Record};
-use crate::txn::{Check, CheckpointMark, Command, Txn, Write as Change};
+use crate::{
+    codec,
+    ids::{LogId, RequestId, Version, Vote},
+    keys::{FolderKey, RecordKey},
+    log::{
+        LogEntry,
+        frame::{self, ControlRecord, LogState, SegmentHeader},
+        replay::Replay,
+    },
+    snapshot::{
+        CHUNK_BYTES, Manifest, SnapshotFile,
+        fuzz::{Item, SnapshotWriter, items, write_items},
+    },
+    state::{
+        Applied, Record,
+        request_dedup::{AppliedRequest, DedupStart, RequestDedup},
+        row::{self, Folder, Row},
+    },
+    txn::{Check, CheckpointMark, Command, Txn, Write as Change},
+};
 
 /// Memory limits: the codec may use 4 MiB, everything else must grow with the input.
 const BOUNDS: Bounds = Bounds { base_bytes: 5 << 20, bytes_per_byte: 24 };

@@ -24,69 +24,49 @@
 //! callbacks, and needs no asynchronous runtime.
 //!
 //! # Reading order
-//! The interfaces: [`ids`], [`keys`], [`txn`], [`log`], [`state`], [`encrypted_state`]. Then the
-//! implementation of the log in `log/`. Then that of the state: `apply`, `memtable`, `flusher`,
-//! `tree`, `state_dir`, `shared_state`, [`tree_state`]. Then [`snapshot`] and `restore_commit`.
+//! 1. `ids`, `keys` and `txn`: what a log entry contains.
+//! 2. `log/`: the Raft log.
+//! 3. `state/`: the encrypted state.
+//! 4. `snapshot/`: copies of the state, and restores.
+//! 5. `disk/`: the data directory, free space, slow and failed syncs.
 
-mod apply;
-mod bulk_load;
 mod cache;
 mod codec;
-mod datadir;
-mod digest;
-mod disk_watch;
-mod encrypted_state;
+mod disk;
 mod error;
-mod files;
-mod flusher;
-mod folder_rows;
-mod fsync_failure;
 #[cfg(test)]
 mod fuzz_tests;
 mod ids;
 mod keys;
 mod log;
-mod memtable;
 mod open;
 mod panics;
-mod request_dedup;
-mod restore_chunks;
-mod restore_commit;
-mod row;
 mod safety;
-mod scan;
-mod shared_state;
 mod snapshot;
-mod space;
 mod state;
-mod state_dir;
-mod sync_meter;
-mod tree;
-mod tree_snapshot;
-mod tree_state;
 mod txn;
 pub mod units;
 
 pub use cache::Cache;
-pub use datadir::{
+pub use disk::datadir::{
     DataDir, DataDirReset, FORMAT, find_data, read_format, refuse_vault_data, reset_durable_tail,
 };
-pub use disk_watch::{DiskStatus, DiskWatch, SLOW_SYNC};
-pub use encrypted_state::EncryptedState;
+pub use disk::files::{read_file, write_file_durably};
+pub use disk::space::{SpaceLevel, SpaceStatus, Watermarks};
+pub use disk::watch::{DiskStatus, DiskWatch, SLOW_SYNC};
 pub use error::{REBUILD, StorageError};
-pub use files::{read_file, write_file_durably};
 pub use ids::{LogId, RequestId, Version, Vote};
 pub use keys::{FolderKey, InvalidKey, RecordKey};
 pub use log::{Done, LogBounds, LogEngineName, LogEntry, RaftLog, SegmentLog, SyncStats};
 pub use open::open;
 pub use panics::is_panic_expected;
-pub use restore_chunks::{RESTORE_CHUNK_BYTES, RestoreChunks};
 pub use safety::Safety;
+pub use snapshot::restore_chunks::{RESTORE_CHUNK_BYTES, RestoreChunks};
 pub use snapshot::{
     CHUNK_BYTES, Installer, Manifest, SnapshotFile, SnapshotItem, SnapshotJob, SnapshotPipe, SnapshotReader,
     StateSnapshot,
 };
-pub use space::{SpaceLevel, SpaceStatus, Watermarks};
+pub use state::interface::EncryptedState;
+pub use state::tree_state::TreeState;
 pub use state::{Applied, ApplyEntry, ApplyOp, Child, Observer, Outcome, Record};
-pub use tree_state::TreeState;
 pub use txn::{Check, CheckpointMark, Command, MAX_OPERATIONS, RestoreCommit, Txn, Write, operation_count};

@@ -1,11 +1,11 @@
 //! Opens the log and the state of a data directory and checks that they match.
 
-use crate::datadir::DataDir;
-use crate::encrypted_state::EncryptedState;
-use crate::error::StorageError;
-use crate::log::RaftLog;
-use crate::log::SegmentLog;
-use crate::tree_state::TreeState;
+use crate::{
+    disk::datadir::DataDir,
+    error::StorageError,
+    log::{RaftLog, SegmentLog},
+    state::{interface::EncryptedState, tree_state::TreeState},
+};
 
 /// Opens the Raft log and the state of a data directory, and checks that they match.
 ///
@@ -113,7 +113,7 @@ mod tests {
         std::fs::create_dir(dir.log_dir()).expect("make");
         let error = open(&dir).map(drop).expect_err("lost").to_string();
         assert!(error.contains("had acknowledged entry 10"), "{error}");
-        crate::datadir::reset_durable_tail(&dir).expect("write");
+        crate::disk::datadir::reset_durable_tail(&dir).expect("write");
         let error = open(&dir).map(drop).expect_err("lost").to_string();
         assert!(error.contains("is missing"), "{error}");
     }

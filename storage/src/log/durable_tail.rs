@@ -16,11 +16,12 @@ use std::fs::{File, OpenOptions};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use crate::codec;
-use crate::error::StorageError;
-use crate::files;
-use crate::fsync_failure;
-use crate::ids::{LogId, Vote};
+use crate::{
+    codec,
+    disk::{files, fsync_failure},
+    error::StorageError,
+    ids::{LogId, Vote},
+};
 
 const FORMAT: u8 = 1;
 const SLOT_BYTES: usize = 512;

@@ -5,8 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::error::StorageError;
-use crate::sync_meter::SyncMeter;
+use crate::{disk::sync_meter::SyncMeter, error::StorageError};
 
 /// Storage engine of the Raft log: creates, appends to, reads and removes segments.
 ///

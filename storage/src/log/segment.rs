@@ -17,13 +17,17 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 
-use crate::error::StorageError;
-use crate::ids::LogId;
-use crate::log::LogEntry;
-use crate::log::engine::LogEngine;
-use crate::log::frame::{self, ControlRecord, FramePosition, LogState, SegmentHeader};
-use crate::log::replay::{self, Replay};
-use crate::sync_meter::SyncMeter;
+use crate::{
+    disk::sync_meter::SyncMeter,
+    error::StorageError,
+    ids::LogId,
+    log::{
+        LogEntry,
+        engine::LogEngine,
+        frame::{self, ControlRecord, FramePosition, LogState, SegmentHeader},
+        replay::{self, Replay},
+    },
+};
 
 /// Size in bytes at which the log starts a new segment.
 ///

@@ -17,13 +17,11 @@ use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 use rustix::fs::FallocateFlags;
 
-use crate::error::StorageError;
-use crate::files;
-use crate::fsync_failure;
-use crate::log::engine::LogEngine;
-use crate::log::segment::SEGMENT_BYTES;
-use crate::space;
-use crate::sync_meter::SyncMeter;
+use crate::{
+    disk::{files, fsync_failure, space, sync_meter::SyncMeter},
+    error::StorageError,
+    log::{engine::LogEngine, segment::SEGMENT_BYTES},
+};
 
 const SUFFIX: &str = ".log";
 /// Number of files that are kept for reuse: about as many as one purge removes.

@@ -4,20 +4,24 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::thread::{self, JoinHandle};
 
-use crate::datadir::DataDir;
-use crate::error::StorageError;
-use crate::ids::{LogId, Vote};
-use crate::log::durable_tail::{Acknowledged, DurableTail};
-use crate::log::engine::LogEngine;
-use crate::log::engine_name::LogEngineName;
-use crate::log::frame::MAX_PAYLOAD_BYTES;
-use crate::log::segment::VerifiedLog;
-use crate::log::segment_files::SegmentFiles;
-use crate::log::sled_engine::SledEngine;
-use crate::log::view::{LogView, out_of_order};
-use crate::log::writer::{self, Job, SharedLog};
-use crate::log::{Done, LogBounds, LogEntry, RaftLog, SyncStats};
-use crate::panics::abort_on_panic;
+use crate::{
+    disk::datadir::DataDir,
+    error::StorageError,
+    ids::{LogId, Vote},
+    log::{
+        Done, LogBounds, LogEntry, RaftLog, SyncStats,
+        durable_tail::{Acknowledged, DurableTail},
+        engine::LogEngine,
+        engine_name::LogEngineName,
+        frame::MAX_PAYLOAD_BYTES,
+        segment::VerifiedLog,
+        segment_files::SegmentFiles,
+        sled_engine::SledEngine,
+        view::{LogView, out_of_order},
+        writer::{self, Job, SharedLog},
+    },
+    panics::abort_on_panic,
+};
 
 /// The [`RaftLog`] of a data directory, in segments that are only appended to.
 ///

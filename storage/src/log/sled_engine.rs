@@ -30,13 +30,12 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use parking_lot::{Condvar, Mutex, RwLock};
 
-use crate::error::StorageError;
-use crate::files;
-use crate::fsync_failure;
-use crate::log::engine::LogEngine;
-use crate::panics::{abort_on_panic, catch_damage, catch_panic};
-use crate::space;
-use crate::sync_meter::SyncMeter;
+use crate::{
+    disk::{files, fsync_failure, space, sync_meter::SyncMeter},
+    error::StorageError,
+    log::engine::LogEngine,
+    panics::{abort_on_panic, catch_damage, catch_panic},
+};
 
 /// Maximum size of a chunk.
 const CHUNK_BYTES: usize = 64 * 1024;

@@ -8,14 +8,18 @@ use std::time::Instant;
 use metrics::{Counter, Histogram};
 use parking_lot::{Condvar, Mutex, RwLock};
 
-use crate::disk_watch::DiskWatch;
-use crate::error::StorageError;
-use crate::ids::{LogId, Vote};
-use crate::log::durable_tail::DurableTail;
-use crate::log::frame::{ControlRecord, frame_bytes};
-use crate::log::segment::SegmentStore;
-use crate::log::view::LogView;
-use crate::log::{Done, LogEntry};
+use crate::{
+    disk::watch::DiskWatch,
+    error::StorageError,
+    ids::{LogId, Vote},
+    log::{
+        Done, LogEntry,
+        durable_tail::DurableTail,
+        frame::{ControlRecord, frame_bytes},
+        segment::SegmentStore,
+        view::LogView,
+    },
+};
 
 /// Size of the queue at which callers wait.
 const QUEUE_BYTES: u64 = 32 * 1024 * 1024;

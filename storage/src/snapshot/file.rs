@@ -12,13 +12,14 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::{Condvar, Mutex};
 
-use super::Manifest;
-use super::writer::{
-    CHUNK_BYTES, END, FORMAT, FRAME_BYTES, HASH_BYTES, HEADER_BYTES, MAGIC, MANIFEST_LIMIT, SnapshotOutput,
-    SnapshotWriter, TRAILER_BYTES, abandoned_error, total_bytes,
+use super::{
+    Manifest,
+    writer::{
+        CHUNK_BYTES, END, FORMAT, FRAME_BYTES, HASH_BYTES, HEADER_BYTES, MAGIC, MANIFEST_LIMIT,
+        SnapshotOutput, SnapshotWriter, TRAILER_BYTES, abandoned_error, total_bytes,
+    },
 };
-use crate::error::StorageError;
-use crate::files;
+use crate::{disk::files, error::StorageError};
 
 /// How much of a file is written.
 #[derive(Debug, Default)]

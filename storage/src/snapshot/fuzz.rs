@@ -3,9 +3,10 @@
 use bytes::Bytes;
 
 use super::stream::{self, Items};
-use crate::error::StorageError;
-use crate::request_dedup::AppliedRequest;
-use crate::row::Row;
+use crate::{
+    error::StorageError,
+    state::{request_dedup::AppliedRequest, row::Row},
+};
 
 pub(crate) use super::stream::Item;
 pub(crate) use super::writer::SnapshotWriter;

@@ -5,16 +5,22 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 
-use super::stream::{Item, Items};
-use super::{CHUNK_BYTES, Manifest};
-use crate::bulk_load::BulkLoad;
-use crate::digest::{RowSum, digest};
-use crate::error::StorageError;
-use crate::request_dedup::RequestDedup;
-use crate::row::{DATA_AREAS, Row};
-use crate::shared_state::{NewState, SharedState};
-use crate::state::Applied;
-use crate::state_dir::TreeHandle;
+use super::{
+    CHUNK_BYTES, Manifest,
+    stream::{Item, Items},
+};
+use crate::{
+    error::StorageError,
+    state::{
+        Applied,
+        bulk_load::BulkLoad,
+        digest::{RowSum, digest},
+        directory::TreeHandle,
+        request_dedup::RequestDedup,
+        row::{DATA_AREAS, Row},
+        shared::{NewState, SharedState},
+    },
+};
 
 /// Space for the metadata and the applied requests, which are written last.
 const LAST_COMMIT_BYTES: u64 = 16 * 1024 * 1024;

@@ -4,6 +4,7 @@
 //!   [`SnapshotJob`] writes a [`SnapshotFile`] or a [`SnapshotPipe`].
 //! - [`Installer`] replaces the state of a node with the chunks of a snapshot.
 //! - [`SnapshotReader`] reads a snapshot from an archive.
+//! - [`restore_chunks`] and [`restore_commit`] replace the state of all nodes through the log.
 //!
 //! A snapshot is a [`Manifest`] and chunks of 64 KiB, whatever the size of the rows: first the rows
 //! in the order of their keys, then the applied requests.
@@ -14,15 +15,18 @@ pub(crate) mod fuzz;
 mod install;
 mod pipe;
 mod read;
+pub(crate) mod restore_chunks;
+pub(crate) mod restore_commit;
 mod rows;
 mod state_snapshot;
 mod stream;
 mod writer;
 
-use crate::codec;
-use crate::error::StorageError;
-use crate::request_dedup::DedupStart;
-use crate::state::{Applied, AppliedFields};
+use crate::{
+    codec,
+    error::StorageError,
+    state::{Applied, AppliedFields, request_dedup::DedupStart},
+};
 
 pub(crate) use stream::{Item, Items, RowTotals, write_row};
 

@@ -7,16 +7,22 @@ use std::io::{ErrorKind, Read};
 
 use bytes::Bytes;
 
-use super::stream::{Item, Items};
-use super::writer::{END, FIRST_FORMAT, FORMAT, HASH_BYTES, MAGIC, MANIFEST_LIMIT};
-use super::{CHUNK_BYTES, Manifest};
-use crate::digest::{LtHash, digest};
-use crate::error::StorageError;
-use crate::ids::RequestId;
-use crate::keys::RecordKey;
-use crate::request_dedup::RequestDedup;
-use crate::row::{self, DATA_AREAS, Row};
-use crate::state::Record;
+use super::{
+    CHUNK_BYTES, Manifest,
+    stream::{Item, Items},
+    writer::{END, FIRST_FORMAT, FORMAT, HASH_BYTES, MAGIC, MANIFEST_LIMIT},
+};
+use crate::{
+    error::StorageError,
+    ids::RequestId,
+    keys::RecordKey,
+    state::{
+        Record,
+        digest::{LtHash, digest},
+        request_dedup::RequestDedup,
+        row::{self, DATA_AREAS, Row},
+    },
+};
 
 /// A record, folder or applied request that was read from a snapshot.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -4,13 +4,17 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::datadir::DataDir;
-use crate::error::StorageError;
-use crate::row::{self, Row, RowRef};
-use crate::shared_state::{SharedState, UndoLog};
-use crate::state_dir::TreeHandle;
-use crate::tree::Slice;
-use crate::tree_snapshot::TreeSnapshot;
+use crate::{
+    disk::datadir::DataDir,
+    error::StorageError,
+    state::{
+        directory::TreeHandle,
+        row::{self, Row, RowRef},
+        shared::{SharedState, UndoLog},
+        tree::Slice,
+        tree_snapshot::TreeSnapshot,
+    },
+};
 
 /// Limits of the rows that are read at a time. A step fits into the processor's cache.
 const STEP_ROWS: usize = 256;

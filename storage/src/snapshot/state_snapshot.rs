@@ -9,18 +9,24 @@ use std::sync::mpsc::{Receiver, sync_channel};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::rows::{self, SnapshotRows, StoredRow};
-use super::stream::{self, RowTotals};
-use super::writer::SnapshotWriter;
-use super::{CHUNK_BYTES, Manifest, SnapshotFile, SnapshotPipe};
-use crate::digest::{ExpectedRows, LtHash, digest};
-use crate::error::StorageError;
-use crate::ids::LogId;
-use crate::memtable::MemtableBatch;
-use crate::request_dedup::{AppliedRequest, DedupStart};
-use crate::shared_state::{SharedState, UndoLog};
-use crate::state::Applied;
-use crate::tree::Slice;
+use super::{
+    CHUNK_BYTES, Manifest, SnapshotFile, SnapshotPipe,
+    rows::{self, SnapshotRows, StoredRow},
+    stream::{self, RowTotals},
+    writer::SnapshotWriter,
+};
+use crate::{
+    error::StorageError,
+    ids::LogId,
+    state::{
+        Applied,
+        digest::{ExpectedRows, LtHash, digest},
+        memtable::MemtableBatch,
+        request_dedup::{AppliedRequest, DedupStart},
+        shared::{SharedState, UndoLog},
+        tree::Slice,
+    },
+};
 
 /// How long the flusher may take to write everything up to the start of a snapshot.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(30);
@@ -287,13 +293,12 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::datadir::DataDir;
-    use crate::encrypted_state::EncryptedState;
-    use crate::keys::RecordKey;
-    use crate::row::Row;
-    use crate::state::{ApplyEntry, ApplyOp};
-    use crate::tree_state::TreeState;
-    use crate::txn::{Command, Txn, Write};
+    use crate::{
+        disk::datadir::DataDir,
+        keys::RecordKey,
+        state::{ApplyEntry, ApplyOp, interface::EncryptedState, row::Row, tree_state::TreeState},
+        txn::{Command, Txn, Write},
+    };
 
     #[test]
     fn a_snapshot_reads_few_large_values_at_a_time() {

@@ -8,12 +8,16 @@
 use bytes::{Buf, Bytes, BytesMut};
 use xxhash_rust::xxh3::{xxh3_64_with_seed, xxh3_128_with_seed};
 
-use crate::error::StorageError;
-use crate::ids::Version;
-use crate::keys::MAX_KEY_BYTES;
-use crate::request_dedup::AppliedRequest;
-use crate::row::{Folder, Row, RowBody, RowRef};
-use crate::state::Record;
+use crate::{
+    error::StorageError,
+    ids::Version,
+    keys::MAX_KEY_BYTES,
+    state::{
+        Record,
+        request_dedup::AppliedRequest,
+        row::{Folder, Row, RowBody, RowRef},
+    },
+};
 
 const TAG_RECORD: u8 = 1;
 const TAG_FOLDER: u8 = 2;

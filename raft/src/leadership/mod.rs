@@ -1,0 +1,9 @@
+//! Leadership: which node leads, which should lead, and how a read knows that it still does.
+//!
+//! Read [`monitor`] first. It decides by the [`node_status`] of the voters, and hands over with
+//! [`transfer`]. [`read_index`] makes reads linearizable.
+
+pub(crate) mod monitor;
+pub(crate) mod node_status;
+pub(crate) mod read_index;
+pub(crate) mod transfer;

@@ -1,0 +1,277 @@
+//! Linearizable reads on every node: ReadIndex and leases (Raft dissertation, section 6.4).
+//!
+//! The leader confirms a read by its lease. Only half of the lease counts. An older lease, a
+//! suspended machine or the option to trust no clock cost a round of acknowledgements instead. A
+//! standby requests the leader's index, in one exchange for all waiting reads, and waits until it
+//! has applied that entry.
+//!
+//! A stale read makes the same exchange and waits only for the last change of access rules. So
+//! revoked tokens and changed policies take effect at once, while the data may be older.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use bytes::{BufMut, Bytes, BytesMut};
+use keystead_storage::Safety;
+use openraft::{Instant as _, raft::linearizable_read::LinearizerOption};
+use parking_lot::Mutex;
+use tokio::sync::{oneshot, watch};
+
+use super::transfer::LeadershipTransfers;
+use crate::{
+    clock::{ClusterClock, SuspendWatch},
+    cluster_view::ClusterView,
+    codec::Reader,
+    consensus::{ReadBarrier, ReadError, wait_until_leader_replaced},
+    transport::{conn::Method, handshake::Channel, network::AnnouncedCommit, pool::Pool},
+};
+
+type Waiter = oneshot::Sender<Result<ReadBarrier, ReadError>>;
+
+/// Index of the last applied entry that changed access rules: a token, a policy or a mount.
+#[derive(Debug, Default)]
+pub struct AccessChanges(AtomicU64);
+
+impl AccessChanges {
+    /// Records the index of an entry that changed access rules, or may have changed them.
+    pub fn record(&self, index: u64) {
+        self.0.fetch_max(index, Ordering::AcqRel);
+    }
+
+    fn last(&self) -> u64 {
+        self.0.load(Ordering::Acquire)
+    }
+}
+
+/// Dependencies of [`ReadIndex`].
+pub struct ReadContext {
+    /// Read-only view of the cluster.
+    pub view: ClusterView,
+    /// Connections to the leader.
+    pub pool: Arc<Pool>,
+    /// Cluster time.
+    pub clock: Arc<ClusterClock>,
+    /// Detects that the machine was suspended, which makes the lease unreliable.
+    pub suspend: SuspendWatch,
+    /// Whether every read costs a round of acknowledgements, because no clock is trusted.
+    pub quorum_reads: bool,
+    /// Index of the last applied entry.
+    pub applied: watch::Receiver<u64>,
+    /// Knows whether a transfer has ended the lease.
+    pub transfers: Arc<LeadershipTransfers>,
+    /// Commit index that this node announced to its followers.
+    pub announced: Arc<AnnouncedCommit>,
+    /// Last change of access rules.
+    pub access_changes: Arc<AccessChanges>,
+}
+
+/// Confirms linearizable reads on any node (Raft dissertation, section 6.4).
+#[derive(Clone)]
+pub struct ReadIndex {
+    context: Arc<ReadContext>,
+    exchange: Arc<Exchange>,
+    /// Separate, so that stale reads do not wait for linearizable ones.
+    stale_exchange: Arc<Exchange>,
+}
+
+/// Reads that share the next exchange with the leader.
+#[derive(Default)]
+struct Exchange {
+    waiting: Mutex<Vec<Waiter>>,
+    /// Held during an exchange, so that later reads join the next one.
+    in_flight: tokio::sync::Mutex<()>,
+}
+
+impl ReadIndex {
+    /// Creates the handler of linearizable reads of a node.
+    pub fn new(context: ReadContext) -> Self {
+        Self { context: Arc::new(context), exchange: Arc::default(), stale_exchange: Arc::default() }
+    }
+
+    fn exchange(&self, stale: bool) -> &Exchange {
+        if stale { &self.stale_exchange } else { &self.exchange }
+    }
+
+    /// Waits until all acknowledged writes are applied here; if `stale`, only access rule changes.
+    /// Writes that are acknowledged after the call do not count.
+    pub async fn barrier(&self, stale: bool) -> Result<ReadBarrier, ReadError> {
+        if self.context.view.local_status.is_sealed() {
+            return Err(ReadError::Sealed);
+        }
+        if self.context.view.raft.is_leader() {
+            return self.context.leader_barrier().await;
+        }
+        let (sender, barrier) = oneshot::channel();
+        let is_first = {
+            let mut waiting = self.exchange(stale).waiting.lock();
+            waiting.push(sender);
+            waiting.len() == 1
+        };
+        if is_first {
+            tokio::spawn(self.clone().run_exchange(stale));
+        }
+        barrier.await.map_err(|_| ReadError::Stopped("replication is shutting down".into()))?
+    }
+
+    /// Performs one exchange with the leader for all reads that wait when it starts.
+    ///
+    /// It runs on the runtime of the requests. After the yield, requests that were ready have
+    /// joined, and one message from another thread wakes all of them.
+    async fn run_exchange(self, stale: bool) {
+        let exchange = self.exchange(stale);
+        let _in_flight = exchange.in_flight.lock().await;
+        tokio::task::yield_now().await;
+        let waiters = std::mem::take(&mut *exchange.waiting.lock());
+        let result = self.context.standby_barrier(stale).await;
+        for waiter in waiters {
+            // A cancelled request has dropped its receiver.
+            drop(waiter.send(result.clone()));
+        }
+    }
+
+    /// Returns `false` if this node confirmed the barrier as the leader and may have been replaced.
+    /// The result of the read must not be used then.
+    pub fn confirm(&self, barrier: &ReadBarrier) -> bool {
+        barrier.own_term == 0 || self.context.still_leads(barrier)
+    }
+
+    /// Answers the ReadIndex request of a standby, on the leader.
+    /// The answer is `index[8] cluster_time_ms[8] last access change[8]`. The access change is read
+    /// last, so it includes all changes up to the index.
+    pub async fn answer(&self) -> Result<Bytes, ReadError> {
+        let barrier = self.context.leader_barrier().await?;
+        let mut out = BytesMut::with_capacity(24);
+        out.put_u64(barrier.applied_index);
+        out.put_u64(barrier.cluster_time_ms);
+        out.put_u64(self.context.access_changes.last());
+        Ok(out.freeze())
+    }
+}
+
+impl ReadContext {
+    async fn leader_barrier(&self) -> Result<ReadBarrier, ReadError> {
+        if Safety::LeaseCheck.is_off() {
+            let (applied_index, cluster_time_ms) = (*self.applied.borrow(), self.clock.now_ms());
+            return Ok(ReadBarrier { applied_index, cluster_time_ms, own_term: 0, by_lease: false });
+        }
+        let lease = self.view.lease;
+        let trusts_clock = !self.quorum_reads && !self.suspend.suspended_within(lease * 2);
+        if trusts_clock && let Some(mut barrier) = self.lease_barrier() {
+            let announced = self.announced.index();
+            if barrier.applied_index < announced {
+                barrier.applied_index = self.wait_applied(announced).await?;
+            }
+            return Ok(barrier);
+        }
+        let age = if trusts_clock { lease / 2 } else { Duration::ZERO };
+        let option = LinearizerOption::new(Some(age), true).with_wait_timeout(lease);
+        // openraft does not answer while its vote waits for a hanging disk.
+        let linearizer = tokio::time::timeout(lease * 5, self.view.raft.get_read_linearizer(option));
+        let linearizer = linearizer.await.map_err(|_| ReadError::Timeout)?.map_err(|error| match error {
+            openraft::errors::RaftError::Fatal(fatal) => ReadError::Stopped(fatal.to_string()),
+            openraft::errors::RaftError::APIError(_) => ReadError::NoLeader,
+        })?;
+        let own_term = self.view.raft.as_leader().map_err(|_| ReadError::NoLeader)?.term();
+        let applied_index = self.wait_applied(linearizer.read_log_id().index()).await?;
+        let cluster_time_ms = self.clock.now_ms();
+        Ok(ReadBarrier { applied_index, cluster_time_ms, own_term, by_lease: trusts_clock })
+    }
+
+    /// The barrier of a leader with a fresh lease.
+    /// It avoids openraft's task, which would cost two thread switches per read.
+    ///
+    /// It is correct for three reasons. The leader acknowledges a write only after it has applied
+    /// it. It counts as the leader only after the first entry of its term, so every earlier
+    /// acknowledged write is applied too. And while its lease holds there is no newer leader, which
+    /// [`still_leads`](Self::still_leads) checks again after the read. The caller still has to wait
+    /// for entries that followers may have served already ([`AnnouncedCommit`]).
+    fn lease_barrier(&self) -> Option<ReadBarrier> {
+        let leader = self.view.raft.as_leader().ok()?;
+        let own_term = leader.term();
+        let is_active = {
+            let leadership = self.view.leadership.borrow();
+            leadership.is_self && leadership.term == own_term
+        };
+        let is_fresh = || leader.last_quorum_acked().is_some_and(|at| at.elapsed() < self.view.lease / 2);
+        if !is_active
+            || self.transfers.requested_in(own_term)
+            || !(is_fresh() || self.view.raft.voter_ids().count() == 1)
+        {
+            return None;
+        }
+        let applied_index = *self.applied.borrow();
+        let cluster_time_ms = self.clock.now_ms();
+        Some(ReadBarrier { applied_index, cluster_time_ms, own_term, by_lease: true })
+    }
+
+    /// Whether the lease of a barrier still held when the read was done.
+    /// An eighth of the lease is the margin for clock drift.
+    fn still_leads(&self, barrier: &ReadBarrier) -> bool {
+        let Ok(leader) = self.view.raft.as_leader() else { return false };
+        if leader.term() != barrier.own_term {
+            return false;
+        }
+        let lease = self.view.lease;
+        let is_fresh = || leader.last_quorum_acked().is_some_and(|at| at.elapsed() < lease * 7 / 8);
+        let held = !barrier.by_lease || (is_fresh() && !self.suspend.suspended_within(lease));
+        // A single voter needs no lease. Checked last, because openraft copies the membership for
+        // it.
+        held || self.view.raft.voter_ids().count() == 1
+    }
+
+    async fn wait_applied(&self, index: u64) -> Result<u64, ReadError> {
+        let mut applied = self.applied.clone();
+        let reached = applied.wait_for(|&applied| applied >= index);
+        match tokio::time::timeout(self.view.lease * 5, reached).await {
+            Ok(Ok(applied)) => Ok(*applied),
+            Ok(Err(_)) => Err(ReadError::Stopped("the apply thread has ended".into())),
+            Err(_) => Err(ReadError::Timeout),
+        }
+    }
+
+    /// Waits until a standby has applied an entry.
+    /// A standby with a full disk gets no entries, so it does not wait.
+    async fn catch_up(&self, index: u64) -> Result<u64, ReadError> {
+        let applied = *self.applied.borrow();
+        if applied >= index {
+            return Ok(applied);
+        }
+        if self.view.local_status.current().disk_full {
+            return Err(ReadError::Behind);
+        }
+        match tokio::time::timeout(self.view.lease * 2, self.wait_applied(index)).await {
+            Ok(waited) => waited,
+            Err(_) => Err(ReadError::Behind),
+        }
+    }
+
+    /// Requests the leader's index and waits for it.
+    async fn standby_barrier(&self, stale: bool) -> Result<ReadBarrier, ReadError> {
+        let leader = self.view.leader().ok_or(ReadError::NoLeader)?;
+        let lease = self.view.lease;
+        let call = self.pool.call(leader, Channel::ReadIndex, Method::ReadIndex, &[], lease * 2);
+        let answer = tokio::select! {
+            biased;
+            answer = call => answer.map_err(|error| {
+                tracing::debug!(%error, "the ReadIndex request failed");
+                ReadError::NoLeader
+            })?,
+            () = wait_until_leader_replaced(self.view.leadership.clone(), leader, lease) => {
+                return Err(ReadError::NoLeader);
+            }
+        };
+        let mut reader = Reader::new(answer);
+        let malformed = |_| ReadError::NoLeader;
+        let index = reader.u64().map_err(malformed)?;
+        let cluster_time_ms = reader.u64().map_err(malformed)?;
+        let access_change = reader.u64().map_err(malformed)?;
+        self.clock.record_leader_time(cluster_time_ms);
+        let applied_index = self.catch_up(if stale { access_change } else { index }).await?;
+        Ok(ReadBarrier { applied_index, cluster_time_ms, own_term: 0, by_lease: false })
+    }
+}

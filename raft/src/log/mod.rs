@@ -1,0 +1,8 @@
+//! The Raft log: from a proposal to a stored entry.
+//!
+//! [`proposer`] signs and proposes commands on the leader. [`entry`] is the format of an entry.
+//! [`store`] connects openraft to the log on the disk.
+
+pub(crate) mod entry;
+pub(crate) mod proposer;
+pub(crate) mod store;

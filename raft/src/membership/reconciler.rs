@@ -1,0 +1,319 @@
+//! Adapts Raft's membership to the directory.
+//!
+//! A join, a replacement and a removal each change the directory in one transaction. The leader
+//! then changes Raft's membership step by step. Every step may be repeated, so the next leader
+//! continues after a failure.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::{Duration, Instant},
+};
+
+use openraft::{ChangeMembers, async_runtime::watch::WatchReceiver as _};
+
+use super::directory::Directory;
+use crate::{cluster_view::ClusterView, types::Member};
+
+const INTERVAL: Duration = Duration::from_millis(50);
+/// Maximum number of log entries that a learner may lack to become a voter.
+const MAX_MISSING_ENTRIES: u64 = 64;
+/// Time for which a single voter waits for a second learner.
+/// It avoids a cluster of two voters, which survives no failure.
+const SECOND_LEARNER_TIMEOUT: Duration = Duration::from_secs(3);
+/// Time since the last contact within which a learner counts as reachable.
+const REACHABLE: Duration = Duration::from_secs(2);
+
+/// Raft's present membership.
+#[derive(Debug, Clone, Default)]
+struct Present {
+    voters: BTreeSet<u64>,
+    /// Voters and learners.
+    nodes: BTreeSet<u64>,
+    /// Whether a joint configuration is in effect (Raft paper, section 6).
+    is_joint: bool,
+    names: BTreeMap<u64, String>,
+    /// Learners that are reachable and have caught up.
+    ready: BTreeSet<u64>,
+}
+
+/// One change of Raft's membership.
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum Step {
+    /// Completes a joint change.
+    FinishJoint,
+    /// Starts replication to a member.
+    AddLearner(u64),
+    /// Replaces the set of voters in one joint change.
+    SetVoters(BTreeSet<u64>),
+    /// Ends replication to removed nodes.
+    RemoveNodes(BTreeSet<u64>),
+}
+
+/// The next step towards the directory; `None` if there is none.
+/// `may_promote` gets the number of voters and the learners to promote.
+fn next_step(
+    directory: &Directory,
+    present: &Present,
+    may_promote: impl Fn(usize, &BTreeSet<u64>) -> bool,
+) -> Option<Step> {
+    if present.is_joint {
+        return Some(Step::FinishJoint);
+    }
+    if let Some(new) = directory.members.iter().find(|m| !present.nodes.contains(&m.raft_id)) {
+        return Some(Step::AddLearner(new.raft_id));
+    }
+    let shall_vote = |id: &u64| directory.member(*id).is_some_and(|m| m.voter);
+    let promoted: BTreeSet<u64> =
+        present.ready.iter().filter(|id| shall_vote(id) && !present.voters.contains(id)).copied().collect();
+    // A replaced voter leaves in the same joint change in which its successor becomes a voter,
+    // never earlier.
+    let remaining = |promoted: &BTreeSet<u64>| -> BTreeSet<u64> {
+        let remains = |id: &u64| shall_vote(id) || awaits_successor(directory, present, *id, promoted);
+        present.voters.iter().filter(|id| remains(id)).copied().collect()
+    };
+    let mut target = remaining(&promoted);
+    if !promoted.is_empty() && may_promote(target.len(), &promoted) {
+        target.extend(&promoted);
+    } else {
+        target = remaining(&BTreeSet::new());
+    }
+    if target != present.voters && !target.is_empty() {
+        return Some(Step::SetVoters(target));
+    }
+    let removed: BTreeSet<u64> = present
+        .nodes
+        .iter()
+        .filter(|id| directory.member(**id).is_none() && !present.voters.contains(id))
+        .copied()
+        .collect();
+    (!removed.is_empty()).then_some(Step::RemoveNodes(removed))
+}
+
+/// Whether the node of the voter `old` has joined again and its new Raft id has no vote yet.
+/// Members in `promoted` are about to get one.
+fn awaits_successor(directory: &Directory, present: &Present, old: u64, promoted: &BTreeSet<u64>) -> bool {
+    let Some(name) = present.names.get(&old) else { return false };
+    directory.by_node_id(name).is_some_and(|new| {
+        new.voter
+            && new.raft_id != old
+            && !promoted.contains(&new.raft_id)
+            && !present.voters.contains(&new.raft_id)
+    })
+}
+
+/// Background task of the leader that changes Raft's membership until it matches the directory.
+pub struct MembershipReconciler {
+    /// Read-only view of the cluster.
+    pub view: ClusterView,
+}
+
+impl MembershipReconciler {
+    /// Checks the membership every 50 ms until replication stops.
+    pub async fn run(self) {
+        let mut ready_since: BTreeMap<u64, Instant> = BTreeMap::new();
+        loop {
+            tokio::time::sleep(INTERVAL).await;
+            let directory = self.view.directory.current();
+            if !self.view.is_unsealed_leader() || directory.members.is_empty() {
+                ready_since.clear();
+                continue;
+            }
+            let present = self.present();
+            ready_since.retain(|id, _| present.ready.contains(id));
+            for id in &present.ready {
+                ready_since.entry(*id).or_insert_with(Instant::now);
+            }
+            let stabilization = Duration::from_millis(directory.autopilot.server_stabilization_ms);
+            let step = next_step(&directory, &present, |voters, promoted| {
+                may_promote(voters, promoted, &ready_since, stabilization)
+            });
+            if let Some(step) = step {
+                self.execute(&directory, step).await;
+            }
+        }
+    }
+
+    fn present(&self) -> Present {
+        let metrics = self.view.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let membership = metrics.membership_config.membership();
+        let last = metrics.last_log_index.unwrap_or(0);
+        let has_caught_up = |id: &u64| {
+            let matched = metrics.replication.as_ref().and_then(|all| all.get(id)).cloned().flatten();
+            matched.is_some_and(|at| at.index + MAX_MISSING_ENTRIES >= last)
+        };
+        let ready = membership
+            .learner_ids()
+            .filter(|id| has_caught_up(id) && self.view.peers.heard_within(*id, REACHABLE))
+            .collect();
+        Present {
+            voters: membership.voter_ids().collect(),
+            nodes: membership.nodes().map(|(id, _)| *id).collect(),
+            is_joint: membership.get_joint_config().len() > 1,
+            names: membership.nodes().map(|(id, node)| (*id, node.node_id.clone())).collect(),
+            ready,
+        }
+    }
+
+    async fn execute(&self, directory: &Directory, step: Step) {
+        let raft = &self.view.raft;
+        let result = match &step {
+            Step::FinishJoint => {
+                let no_change = ChangeMembers::AddVoterIds(BTreeSet::new());
+                raft.change_membership(no_change, false).await.map(drop)
+            }
+            Step::AddLearner(id) => {
+                let node_id = directory.member(*id).map(|m| m.node_id.clone()).unwrap_or_default();
+                raft.add_learner(*id, Member { node_id }, false).await.map(drop)
+            }
+            Step::SetVoters(voters) => {
+                let all = ChangeMembers::ReplaceAllVoters(voters.clone());
+                // A demoted member remains a learner. A removed one leaves now or with the next
+                // step.
+                let mut lost = raft.voter_ids().filter(|id| !voters.contains(id));
+                let keeps_learners = lost.any(|id| directory.member(id).is_some());
+                raft.change_membership(all, keeps_learners).await.map(drop)
+            }
+            Step::RemoveNodes(ids) => {
+                raft.change_membership(ChangeMembers::RemoveNodes(ids.clone()), false).await.map(drop)
+            }
+        };
+        match result {
+            Ok(()) => {
+                metrics::counter!("keystead_raft_membership_changes").increment(1);
+                tracing::info!(step = describe(directory, &step), "membership changed");
+            }
+            Err(error) => tracing::debug!(%error, ?step, "the membership was not changed yet"),
+        }
+    }
+}
+
+fn describe(directory: &Directory, step: &Step) -> String {
+    let names =
+        |ids: &BTreeSet<u64>| ids.iter().map(|id| directory.node_id_of(*id)).collect::<Vec<_>>().join(", ");
+    match step {
+        Step::FinishJoint => "joint change finished".into(),
+        Step::AddLearner(id) => format!("{} added as a learner", directory.node_id_of(*id)),
+        Step::SetVoters(ids) => format!("voters are {}", names(ids)),
+        Step::RemoveNodes(ids) => format!("{} removed", names(ids)),
+    }
+}
+
+/// Whether learners may become voters now.
+/// From the fourth voter on they must have been ready for `stabilization`.
+fn may_promote(
+    voters: usize,
+    promoted: &BTreeSet<u64>,
+    ready_since: &BTreeMap<u64, Instant>,
+    stabilization: Duration,
+) -> bool {
+    let ready = promoted.iter().filter_map(|id| ready_since.get(id)).map(Instant::elapsed);
+    let longest = ready.max().unwrap_or_default();
+    match voters {
+        1 => promoted.len() > 1 || longest >= SECOND_LEARNER_TIMEOUT,
+        2 => true,
+        _ => longest >= stabilization,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::membership::directory::DirectoryMember;
+
+    fn directory(members: &[(u64, &str)]) -> Directory {
+        let members = members
+            .iter()
+            .map(|(raft_id, node_id)| DirectoryMember {
+                raft_id: *raft_id,
+                node_id: (*node_id).into(),
+                key: crate::membership::directory::PinnedKey::default(),
+                next_key: None,
+                cluster_addr: String::new(),
+                api_addr: String::new(),
+                voter: true,
+                feature_level: 1,
+                joined_ms: 0,
+            })
+            .collect();
+        Directory { members, ..Directory::default() }
+    }
+
+    fn present(voters: &[u64], learners: &[u64], ready: &[u64]) -> Present {
+        let nodes: BTreeSet<u64> = voters.iter().chain(learners).copied().collect();
+        Present {
+            voters: voters.iter().copied().collect(),
+            names: nodes.iter().map(|id| (*id, format!("n{}", id % 10))).collect(),
+            nodes,
+            is_joint: false,
+            ready: ready.iter().copied().collect(),
+        }
+    }
+
+    fn always(_: usize, _: &BTreeSet<u64>) -> bool {
+        true
+    }
+
+    #[test]
+    fn member_becomes_learner_then_voter() {
+        let directory = directory(&[(1, "n1"), (2, "n2")]);
+        assert_eq!(next_step(&directory, &present(&[1], &[], &[]), always), Some(Step::AddLearner(2)));
+        assert_eq!(next_step(&directory, &present(&[1], &[2], &[]), always), None);
+        let all = BTreeSet::from([1, 2]);
+        assert_eq!(next_step(&directory, &present(&[1], &[2], &[2]), always), Some(Step::SetVoters(all)));
+        assert_eq!(next_step(&directory, &present(&[1, 2], &[], &[]), always), None);
+    }
+
+    #[test]
+    fn unfinished_joint_change_is_finished_first() {
+        let mut present = present(&[1], &[], &[]);
+        present.is_joint = true;
+        assert_eq!(next_step(&directory(&[(1, "n1"), (2, "n2")]), &present, always), Some(Step::FinishJoint));
+    }
+
+    #[test]
+    fn replaced_voter_leaves_in_the_same_joint_change() {
+        let directory = directory(&[(1, "n1"), (2, "n2"), (13, "n3")]);
+        // The old member 3 of n3 keeps its vote until 13 has caught up.
+        assert_eq!(next_step(&directory, &present(&[1, 2, 3], &[13], &[]), always), None);
+        let swapped = BTreeSet::from([1, 2, 13]);
+        let step = next_step(&directory, &present(&[1, 2, 3], &[13], &[13]), always);
+        assert_eq!(step, Some(Step::SetVoters(swapped)));
+        let step = next_step(&directory, &present(&[1, 2, 13], &[3], &[]), always);
+        assert_eq!(step, Some(Step::RemoveNodes(BTreeSet::from([3]))));
+    }
+
+    #[test]
+    fn replaced_voter_of_five_waits_for_stabilization() {
+        let directory = directory(&[(1, "n1"), (2, "n2"), (3, "n3"), (4, "n4"), (15, "n5")]);
+        let present = present(&[1, 2, 3, 4, 5], &[15], &[15]);
+        let after = |healthy: Duration| {
+            let since = BTreeMap::from([(15, Instant::now().checked_sub(healthy).unwrap())]);
+            next_step(&directory, &present, |voters, promoted| {
+                may_promote(voters, promoted, &since, Duration::from_secs(10))
+            })
+        };
+        assert_eq!(after(Duration::ZERO), None);
+        assert_eq!(after(Duration::from_secs(10)), Some(Step::SetVoters(BTreeSet::from([1, 2, 3, 4, 15]))));
+    }
+
+    #[test]
+    fn removed_member_loses_its_vote_at_once() {
+        let step = next_step(&directory(&[(1, "n1"), (2, "n2")]), &present(&[1, 2, 3], &[], &[]), always);
+        assert_eq!(step, Some(Step::SetVoters(BTreeSet::from([1, 2]))));
+    }
+
+    #[test]
+    fn empty_set_of_voters_is_never_proposed() {
+        assert_eq!(next_step(&directory(&[]), &present(&[1], &[], &[]), always), None);
+    }
+
+    #[test]
+    fn first_promotion_waits_for_a_second_learner() {
+        let fresh = BTreeMap::from([(2, Instant::now()), (3, Instant::now())]);
+        assert!(!may_promote(1, &BTreeSet::from([2]), &fresh, Duration::from_secs(10)));
+        assert!(may_promote(1, &BTreeSet::from([2, 3]), &fresh, Duration::from_secs(10)));
+        assert!(may_promote(2, &BTreeSet::from([2]), &fresh, Duration::from_secs(10)));
+        assert!(!may_promote(3, &BTreeSet::from([2]), &fresh, Duration::from_secs(10)));
+    }
+}

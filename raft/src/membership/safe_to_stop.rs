@@ -1,0 +1,380 @@
+//! Whether a member may be stopped without loss of the quorum or of service
+//! (`sys/ha/safe-to-stop`).
+
+use std::time::{Duration, Instant};
+
+use crate::{
+    cluster_view::ClusterView,
+    leadership::node_status::NodeStatus,
+    replica::Replica,
+    transport::{
+        conn::{CallError, Method},
+        handshake::Channel,
+        server::UNKNOWN_METHOD,
+    },
+};
+
+/// Time since the last contact within which the status of a member is used.
+const REACHABLE: Duration = Duration::from_secs(3);
+/// Time since the last contact within which a voter counts towards the remaining quorum.
+/// It is at least two heartbeats, and short enough to notice a voter that has just stopped.
+const AVAILABLE: Duration = Duration::from_millis(1_500);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Maximum time that a member may take to test its seals and its configuration.
+pub const RESTART_TEST_TIMEOUT: Duration = Duration::from_secs(25);
+
+/// Whether a cluster member may be stopped now, and the reasons against it.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct StopSafety {
+    /// Configured name of the member.
+    pub node_id: String,
+    /// Whether the member is the leader, which transfers leadership when it stops.
+    pub leads: bool,
+    /// Reasons against stopping the member; empty if it may be stopped.
+    pub reasons: Vec<String>,
+    /// Problems of other members that are no reason against stopping this one.
+    pub warnings: Vec<String>,
+}
+
+/// A voter that remains when the member stops.
+#[derive(Debug, Clone)]
+struct OtherVoter {
+    node_id: String,
+    /// Time since the last contact.
+    silent: Duration,
+    node_status: NodeStatus,
+    /// Number of log entries that the voter lacks; `None` if unknown.
+    behind: Option<u64>,
+    /// Whether the voter lacks entries that the leader no longer has.
+    needs_snapshot: bool,
+}
+
+impl OtherVoter {
+    /// Why the voter cannot be part of a quorum; `None` if it can.
+    fn unavailable(&self, max_behind: u64) -> Option<String> {
+        let name = &self.node_id;
+        if self.silent > AVAILABLE {
+            return Some(format!("{name} has not answered for {} s", self.silent.as_secs()));
+        }
+        if self.node_status.disk_full {
+            return Some(format!("the disk of {name} is full"));
+        }
+        match self.behind {
+            None => Some(format!("the replication progress of {name} is not known yet")),
+            _ if self.needs_snapshot => Some(format!(
+                "{name} has not received a snapshot that it needs; if it takes long, see the log of {name}"
+            )),
+            Some(behind) if behind > max_behind => Some(format!("{name} is {behind} log entries behind")),
+            Some(_) => None,
+        }
+    }
+}
+
+fn names<'a>(voters: impl Iterator<Item = &'a &'a OtherVoter>) -> Vec<&'a str> {
+    voters.map(|voter| voter.node_id.as_str()).collect()
+}
+
+/// "n1 is sealed" or "n1, n2 are sealed".
+fn are_sealed(names: &[&str]) -> String {
+    format!("{} {} sealed", names.join(", "), if names.len() == 1 { "is" } else { "are" })
+}
+
+/// Why the member itself could not serve again after a restart.
+fn restart_problems(node_id: &str, own: NodeStatus) -> Vec<String> {
+    let mut reasons = Vec::new();
+    if own.certificate_bad {
+        reasons.push(format!(
+            "clients could not connect to {node_id} after a restart: a certificate of its listeners has expired or cannot be \
+             loaded; replace the certificate and its key first"
+        ));
+    }
+    if own.configuration_bad {
+        reasons.push(format!(
+            "{node_id} would not start again: its configuration, or a file named in it, cannot be used; see its log, or run \
+             `keystead operator diagnose`"
+        ));
+    }
+    if own.disk_full {
+        reasons.push(format!("{node_id} would not start again: its disk is full; free space first"));
+    }
+    if own.seals_down && !own.sealed {
+        reasons.push(format!("{node_id} would stay sealed: none of its seals works"));
+    }
+    reasons
+}
+
+/// Why no node would serve requests if the member stopped.
+/// `None` if an available voter is unsealed and its certificate is good.
+fn no_server(available: &[&OtherVoter]) -> Option<String> {
+    if available.iter().any(|voter| !voter.node_status.sealed && !voter.node_status.certificate_bad) {
+        return None;
+    }
+    let sealed = names(available.iter().filter(|voter| voter.node_status.sealed));
+    let refused = names(available.iter().filter(|voter| !voter.node_status.sealed));
+    let mut why = Vec::new();
+    if !sealed.is_empty() {
+        why.push(format!("{}; unseal one first", are_sealed(&sealed)));
+    }
+    if !refused.is_empty() {
+        why.push(format!("clients refuse the certificates of {}; replace one first", refused.join(", ")));
+    }
+    if available.is_empty() {
+        why.push("there is no other voter".to_owned());
+    }
+    Some(format!("no node would be left to serve requests: {}", why.join("; ")))
+}
+
+fn warnings_about(voter: &OtherVoter) -> Vec<String> {
+    let (name, status) = (&voter.node_id, voter.node_status);
+    let all = [
+        (status.sealed, format!("{name} is sealed")),
+        (status.disk_slow, format!("the disk of {name} hangs")),
+        (status.disk_low, format!("the disk of {name} is almost full")),
+        (status.seals_down, format!("none of the seals of {name} works")),
+        (status.certificate_bad, format!("a listener certificate of {name} has expired or cannot be loaded")),
+    ];
+    all.into_iter().filter_map(|(applies, text)| applies.then_some(text)).collect()
+}
+
+/// Decides whether the member `node_id` with the status `own` may stop.
+/// `others` are the remaining voters.
+fn decide(
+    node_id: &str,
+    is_voter: bool,
+    own: NodeStatus,
+    others: &[OtherVoter],
+    max_behind: u64,
+) -> StopSafety {
+    let mut safety = StopSafety { node_id: node_id.to_owned(), leads: own.leads, ..StopSafety::default() };
+    safety.reasons = restart_problems(node_id, own);
+    let voters = others.len() + usize::from(is_voter);
+    let quorum = voters / 2 + 1;
+    let unavailable: Vec<String> = others.iter().filter_map(|voter| voter.unavailable(max_behind)).collect();
+    let available: Vec<&OtherVoter> =
+        others.iter().filter(|voter| voter.unavailable(max_behind).is_none()).collect();
+    if is_voter && available.len() < quorum {
+        let why =
+            if unavailable.is_empty() { String::new() } else { format!(": {}", unavailable.join("; ")) };
+        safety.reasons.push(format!(
+            "the quorum would be lost: {} of {voters} voters would remain available, {quorum} are needed{why}",
+            available.len()
+        ));
+    } else {
+        safety.warnings.extend(unavailable);
+    }
+    if is_voter {
+        safety.reasons.extend(no_server(&available));
+    }
+    // A rolling restart would otherwise end with every node sealed.
+    let unsealed = available.iter().filter(|voter| !voter.node_status.sealed).count();
+    if safety.reasons.is_empty() && is_voter && !own.sealed && (1..quorum).contains(&unsealed) {
+        let sealed = names(available.iter().filter(|voter| voter.node_status.sealed));
+        safety.reasons.push(format!(
+            "only {unsealed} of {voters} voters would remain unsealed, and the next failure could require the key holders: {}; \
+             unseal {} first",
+            are_sealed(&sealed),
+            if sealed.len() == 1 { "it" } else { "them" },
+        ));
+    }
+    safety.warnings.extend(available.iter().flat_map(|voter| warnings_about(voter)));
+    safety
+}
+
+fn other_voters(view: &ClusterView, without: u64) -> Vec<OtherVoter> {
+    let (directory, progress) = (view.directory.current(), view.progress());
+    let voters = view.raft.voter_ids().filter(|id| *id != without);
+    let voter = |id: u64| OtherVoter {
+        node_id: directory.node_id_of(id),
+        silent: view.time_since_contact(id),
+        node_status: view.node_status(id),
+        behind: progress.missing_entries(id),
+        needs_snapshot: progress.needs_snapshot(id),
+    };
+    voters.map(voter).collect()
+}
+
+/// Decides from the last status reports whether a member may be stopped.
+fn assess(view: &ClusterView, node_id: &str) -> Option<StopSafety> {
+    let directory = view.directory.current();
+    let id = directory.by_node_id(node_id)?.raft_id;
+    let voters: Vec<u64> = view.raft.voter_ids().collect();
+    // The last status of a member that is down says nothing about its next start.
+    let reported =
+        if view.time_since_contact(id) <= REACHABLE { view.node_status(id) } else { NodeStatus::default() };
+    let own = NodeStatus { leads: view.leader() == Some(id), ..reported };
+    let others = other_voters(view, id);
+    let mut safety =
+        decide(node_id, voters.contains(&id), own, &others, directory.autopilot.max_trailing_logs);
+    if voters.iter().any(|id| directory.member(*id).is_none_or(|member| !member.voter)) {
+        safety.reasons.push("a voter is being removed; try again in a moment".to_owned());
+    }
+    Some(safety)
+}
+
+impl Replica {
+    /// Decides on the leader whether a member may be stopped; `None` if there is no such member.
+    /// The member first tests its seals and its configuration, and all voters report their status.
+    ///
+    /// # Cancel safety
+    /// Dropping the future changes nothing.
+    pub async fn safe_to_stop(&self, node_id: &str) -> Option<StopSafety> {
+        let view = &self.view;
+        let id = view.directory.current().by_node_id(node_id)?.raft_id;
+        let tested = self.check_restart_readiness(id).await;
+        refresh_status(view).await;
+        let mut safety = assess(view, node_id)?;
+        let serves = view.time_since_contact(id) <= AVAILABLE && !view.node_status(id).sealed;
+        match tested {
+            // The member has an earlier release. Refusing to stop it would prevent its upgrade.
+            Err(CallError::Failed(why)) if why == UNKNOWN_METHOD => safety.warnings.push(format!(
+                "the release of {node_id} cannot test its seals on request; its last test may be a minute old"
+            )),
+            Err(error) if serves => safety
+                .reasons
+                .push(format!("{node_id} did not test its seals and its configuration ({error}); try again")),
+            _ => {}
+        }
+        Some(safety)
+    }
+
+    /// Lets a member test what it needs for a restart. Its status then shows the result.
+    async fn check_restart_readiness(&self, id: u64) -> Result<(), CallError> {
+        if self.view.is_local(id) {
+            self.application.check_restart_readiness().await;
+            return Ok(());
+        }
+        let silent = async {
+            while self.view.time_since_contact(id) <= REACHABLE {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        };
+        let timeout = RESTART_TEST_TIMEOUT + REACHABLE;
+        tokio::select! {
+            answer = self.pool.call(id, Channel::Requests, Method::CheckRestartReadiness, &[], timeout) => answer.map(drop),
+            () = silent => Err(CallError::Lost),
+        }
+    }
+}
+
+/// Waits until every reachable voter has reported its status once more, at most 1.5 seconds.
+async fn refresh_status(view: &ClusterView) {
+    let started = Instant::now();
+    let is_outdated = |id: u64| {
+        let last = view.peers.status(id).map(|peer| peer.last_heard);
+        !view.is_local(id) && last.is_some_and(|last| last < started && last.elapsed() <= REACHABLE)
+    };
+    while started.elapsed() < AVAILABLE && view.raft.voter_ids().any(is_outdated) {
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Explains for each other voter why it cannot become the leader.
+pub fn why_no_transfer_target(view: &ClusterView) -> String {
+    let others = other_voters(view, view.local_node.raft_id);
+    if others.is_empty() {
+        return "there is no other voter".to_owned();
+    }
+    let reason = |other: &OtherVoter| match other.unavailable(0) {
+        Some(why) => why,
+        None if other.node_status.sealed => format!("{} is sealed", other.node_id),
+        None => format!("{} did not win an election", other.node_id),
+    };
+    others.iter().map(reason).collect::<Vec<_>>().join("; ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn other(node_id: &str, silent_s: u64, behind: Option<u64>, node_status: NodeStatus) -> OtherVoter {
+        let silent = Duration::from_secs(silent_s);
+        OtherVoter { node_id: node_id.into(), silent, node_status, behind, needs_snapshot: false }
+    }
+
+    fn fine(node_id: &str) -> OtherVoter {
+        other(node_id, 0, Some(0), NodeStatus::default())
+    }
+
+    fn sealed(node_id: &str) -> OtherVoter {
+        other(node_id, 0, Some(0), NodeStatus { sealed: true, ..NodeStatus::default() })
+    }
+
+    fn reasons(others: &[OtherVoter]) -> String {
+        decide("n1", true, NodeStatus::default(), others, 1_000).reasons.join(" | ")
+    }
+
+    #[test]
+    fn one_of_three_healthy_nodes_may_stop() {
+        assert_eq!(reasons(&[fine("n2"), fine("n3")]), "");
+        // One more restart would leave one unsealed node.
+        let sealed_one = reasons(&[fine("n2"), sealed("n3")]);
+        assert!(sealed_one.starts_with("only 1 of 3 voters would remain unsealed"), "{sealed_one}");
+        assert!(sealed_one.ends_with("n3 is sealed; unseal it first"), "{sealed_one}");
+        let itself = NodeStatus { sealed: true, ..NodeStatus::default() };
+        assert_eq!(decide("n1", true, itself, &[fine("n2"), fine("n3")], 1).reasons, [""; 0]);
+        let five = [fine("n2"), fine("n3"), fine("n4"), sealed("n5")];
+        assert_eq!(decide("n1", true, NodeStatus::default(), &five, 1).warnings, ["n5 is sealed"]);
+        assert_eq!(reasons(&five), "");
+    }
+
+    #[test]
+    fn every_reason_against_a_stop_is_reported() {
+        let lost = "the quorum would be lost: 1 of 3 voters would remain available, 2 are needed: ";
+        let silent = other("n3", 12, Some(0), NodeStatus::default());
+        assert_eq!(reasons(&[fine("n2"), silent.clone()]), format!("{lost}n3 has not answered for 12 s"));
+        let stopped = other("n3", 2, Some(0), NodeStatus::default());
+        assert_eq!(reasons(&[fine("n2"), stopped]), format!("{lost}n3 has not answered for 2 s"));
+        let behind = other("n3", 0, Some(5_000), NodeStatus::default());
+        assert_eq!(reasons(&[fine("n2"), behind]), format!("{lost}n3 is 5000 log entries behind"));
+        let incomplete = OtherVoter { needs_snapshot: true, ..fine("n3") };
+        let reason = reasons(&[fine("n2"), incomplete]);
+        assert!(reason.starts_with(&format!("{lost}n3 has not received a snapshot")), "{reason}");
+        let full = other("n3", 0, Some(0), NodeStatus { disk_full: true, ..NodeStatus::default() });
+        assert_eq!(reasons(&[fine("n2"), full]), format!("{lost}the disk of n3 is full"));
+        let both = reasons(&[sealed("n2"), sealed("n3")]);
+        assert_eq!(both, "no node would be left to serve requests: n2, n3 are sealed; unseal one first");
+        let two = reasons(&[sealed("n2"), silent]);
+        assert!(two.starts_with(lost) && two.ends_with("n2 is sealed; unseal one first"), "{two}");
+    }
+
+    #[test]
+    fn expired_listener_certificate_is_a_reason_or_a_warning() {
+        let bad = NodeStatus { certificate_bad: true, ..NodeStatus::default() };
+        let own = decide("n1", true, bad, &[fine("n2"), fine("n3")], 1_000);
+        assert!(own.reasons[0].starts_with("clients could not connect to n1"), "{own:?}");
+        let refused = |node_id| other(node_id, 0, Some(0), bad);
+        let one = decide("n1", true, NodeStatus::default(), &[refused("n2"), fine("n3")], 1_000);
+        assert!(one.reasons.is_empty() && one.warnings[0].contains("certificate of n2"), "{one:?}");
+        assert_eq!(
+            reasons(&[refused("n2"), sealed("n3")]),
+            "no node would be left to serve requests: n3 is sealed; unseal one first; clients refuse the certificates of n2; replace one first"
+        );
+    }
+
+    #[test]
+    fn node_that_cannot_restart_must_not_stop() {
+        let others = [fine("n2"), fine("n3")];
+        let reasons = |own: NodeStatus| decide("n1", true, own, &others, 1_000).reasons.join(" | ");
+        let seals_down = NodeStatus { seals_down: true, ..NodeStatus::default() };
+        assert_eq!(reasons(seals_down), "n1 would stay sealed: none of its seals works");
+        // The node is sealed already, so a restart changes nothing.
+        assert_eq!(reasons(NodeStatus { sealed: true, ..seals_down }), "");
+        assert!(reasons(NodeStatus { disk_full: true, ..NodeStatus::default() }).contains("disk is full"));
+        let bad = NodeStatus { configuration_bad: true, ..NodeStatus::default() };
+        assert!(reasons(bad).starts_with("n1 would not start again: its configuration"));
+    }
+
+    #[test]
+    fn no_voter_of_one_or_two_may_stop() {
+        assert!(reasons(&[]).contains("0 of 1 voters would remain"));
+        assert!(reasons(&[fine("n2")]).contains("1 of 2 voters would remain"));
+    }
+
+    #[test]
+    fn non_voter_may_always_stop() {
+        let silent = other("n3", 12, Some(0), NodeStatus::default());
+        let safety = decide("n4", false, NodeStatus::default(), &[fine("n2"), silent], 1_000);
+        assert!(safety.reasons.is_empty());
+        assert_eq!(safety.warnings, ["n3 has not answered for 12 s"]);
+    }
+}
