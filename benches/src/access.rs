@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use keystead_chaos::{Builder, Cluster};
+use keystead_drill::{Builder, Cluster};
 use serde_json::{Value, json};
 
 use crate::{

@@ -11,7 +11,7 @@ use std::{
 
 use axum::{Router, body::Bytes, routing::get};
 use hyper_util::{rt::TokioIo, service::TowerToHyperService};
-use keystead_chaos::{Client, Pki, Process, ports, wait};
+use keystead_drill::{Client, Pki, Process, ports, wait};
 use keystead_tls::{ApiTls, ApiTlsFiles};
 use rustls::ClientConfig;
 use tokio::net::TcpListener;
@@ -32,7 +32,7 @@ pub struct RecordedResponse {
 
 impl RecordedResponse {
     /// Copies headers and body of a response.
-    pub fn new(response: &keystead_chaos::Response) -> Self {
+    pub fn new(response: &keystead_drill::Response) -> Self {
         let own = |name: &str| !["date", "content-length"].contains(&name);
         let headers = response.headers.iter().filter(|(name, _)| own(name.as_str()));
         let text = |value: &http::HeaderValue| String::from_utf8_lossy(value.as_bytes()).into_owned();

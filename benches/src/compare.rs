@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use keystead_chaos::{Builder, Cluster};
+use keystead_drill::{Builder, Cluster};
 use serde_json::json;
 
 use crate::{

@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use keystead_chaos::{
+use keystead_drill::{
     Builder, Cluster,
     softhsm::{self, Tokens},
     wait,
@@ -68,7 +68,7 @@ async fn once(cluster: &Cluster, n: usize) -> Result<Duration> {
         match standby.get("while").await? {
             Some(found) if found == value => Ok(()),
             other => {
-                Err(keystead_chaos::Error::Broken(format!("{:?}", other.as_ref().map(Value::to_string))))
+                Err(keystead_drill::Error::Broken(format!("{:?}", other.as_ref().map(Value::to_string))))
             }
         }
     };

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use keystead_chaos::{Builder, Cluster, Error, Load, Node, load::WriteOutcome, wait};
+use keystead_drill::{Builder, Cluster, Error, Load, Node, load::WriteOutcome, wait};
 use serde_json::json;
 
 use crate::{
@@ -182,7 +182,7 @@ async fn transfer(args: &Args, report: &mut Report) -> Result<()> {
 /// Returns the longest time without an acknowledged write around `work`.
 async fn longest_silence<T>(
     load: &Load,
-    work: impl Future<Output = keystead_chaos::Result<T>>,
+    work: impl Future<Output = keystead_drill::Result<T>>,
 ) -> Result<Duration> {
     const BEFORE: Duration = Duration::from_millis(200);
     const AFTER: Duration = Duration::from_millis(500);

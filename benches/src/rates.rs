@@ -3,7 +3,7 @@
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
-use keystead_chaos::{Builder, Cluster};
+use keystead_drill::{Builder, Cluster};
 use rustls::ClientConfig;
 
 use crate::{

@@ -8,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use keystead_chaos::{Builder, Cluster};
+use keystead_drill::{Builder, Cluster};
 use keystead_storage::{Record, RecordKey, SnapshotItem, SnapshotReader};
 use serde_json::json;
 

@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use keystead_chaos::{Builder, Cluster, Node, wait};
+use keystead_drill::{Builder, Cluster, Node, wait};
 use serde_json::json;
 
 use crate::{

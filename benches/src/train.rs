@@ -1,6 +1,6 @@
 //! Creates typical load for a profile-guided build, see `benches/pgo`.
 
-use keystead_chaos::Builder;
+use keystead_drill::Builder;
 
 use crate::{
     Result,

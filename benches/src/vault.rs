@@ -8,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use keystead_chaos::{Builder, Cluster, Error, wait};
+use keystead_drill::{Builder, Cluster, Error, wait};
 use serde_json::json;
 
 use crate::{

@@ -20,8 +20,7 @@
 //! # }
 //! ```
 //!
-//! For the nodes of a cluster: [`Builder::with_faults`](crate::Builder::with_faults), then
-//! [`Node::faults`](crate::Node::faults).
+//! For the nodes of a cluster: [`Faults::preload`], then [`Faults::of`].
 //!
 //! The Rust standard library uses the C library for all file operations. `rustix` does not: `statvfs` and file
 //! locks are not intercepted. Its clocks are, because the vDSO functions are patched.
@@ -32,20 +31,22 @@ use std::{
     os::unix::fs::FileExt,
     path::{Path, PathBuf},
     process::Command,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, PoisonError},
     time::Duration,
 };
 
 pub use rustix::io::Errno;
 
-use crate::{Error, Result};
+use crate::{Error, Node, NodeConfig, Result};
 
 const SOURCE: &str = include_str!("../faults/faults.c");
 /// Maximum number of fault rules of a process, as in `faults.c`.
-pub const RULES: usize = 32;
+const RULES: usize = 32;
 const SEEN_AT: u64 = 64;
 const STRUCK_AT: u64 = SEEN_AT + 8 * RULES as u64;
 const CELL_BYTES: u64 = 4096;
+/// Environment variable with the directory of the control files.
+const DIRECTORY: &str = "CHAOS_FAULTS";
 
 /// A kind of file operation, such as `fsync`, that a fault rule applies to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -215,21 +216,12 @@ pub enum Clock {
     Boottime,
 }
 
-#[derive(Default)]
-struct State {
-    rules: Vec<Rule>,
-    traced: Option<String>,
-    /// Difference of each [`Clock`] to the real one, in nanoseconds.
-    ahead_ns: [i64; 3],
-}
-
 /// Disk and clock faults of one process and its restarts. Clones control the same faults.
 #[derive(Clone)]
 pub struct Faults {
     directory: PathBuf,
     library: PathBuf,
     cell: Arc<File>,
-    state: Arc<Mutex<State>>,
 }
 
 impl Faults {
@@ -238,6 +230,41 @@ impl Faults {
     /// # Errors
     /// [`Error::Broken`] if the library does not compile, [`Error::Io`].
     pub fn new(directory: &Path) -> Result<Self> {
+        let faults = Self::open(directory)?;
+        faults.replace_lines("", "")?;
+        Ok(faults)
+    }
+
+    /// Prepares a node for faults from its first start. Pass it to
+    /// [`Builder::configure`](crate::Builder::configure).
+    ///
+    /// # Panics
+    /// If [`new`](Self::new) fails.
+    pub fn preload(_index: usize, config: &mut NodeConfig) {
+        Self::of_config(config).expect("the fault library can be installed");
+    }
+
+    /// Returns the faults of a node. Without [`preload`](Self::preload), they work from the next
+    /// start after the first call.
+    ///
+    /// # Errors
+    /// As [`new`](Self::new).
+    pub fn of(node: &Node) -> Result<Self> {
+        node.configure(Self::of_config)
+    }
+
+    fn of_config(config: &mut NodeConfig) -> Result<Self> {
+        if let Some((_, directory)) = config.environment.iter().find(|(name, _)| name == DIRECTORY) {
+            return Self::open(directory.as_ref());
+        }
+        let faults = Self::new(&config.data.with_file_name("faults"))?;
+        config
+            .environment
+            .extend(faults.env().map(|(name, value)| (name.into(), value.display().to_string())));
+        Ok(faults)
+    }
+
+    fn open(directory: &Path) -> Result<Self> {
         let io = || Error::io(format!("faults in {}", directory.display()));
         fs::create_dir_all(directory).map_err(io())?;
         let directory = directory.canonicalize().map_err(io())?;
@@ -249,16 +276,14 @@ impl Faults {
             .open(directory.join("cell"))
             .map_err(io())?;
         cell.set_len(CELL_BYTES).map_err(io())?;
-        let faults = Self { directory, library: library()?, cell: cell.into(), state: Arc::default() };
-        faults.publish(&faults.state())?;
-        Ok(faults)
+        Ok(Self { directory, library: library()?, cell: cell.into() })
     }
 
     /// Returns the environment variables that load the fault library into the process at its start.
     pub fn env(&self) -> [(&'static str, OsString); 3] {
         [
             ("LD_PRELOAD", self.library.clone().into()),
-            ("CHAOS_FAULTS", self.directory.clone().into()),
+            (DIRECTORY, self.directory.clone().into()),
             ("CHAOS_FAULTS_CLOCKS", "1".into()),
         ]
     }
@@ -270,11 +295,9 @@ impl Faults {
     /// [`Error::Io`].
     pub fn set(&self, rules: &[Rule]) -> Result<()> {
         assert!(rules.len() <= RULES, "at most {RULES} rules");
-        let mut state = self.state();
-        state.rules = rules.to_vec();
         let zeros = vec![0; 16 * RULES];
         self.cell.write_all_at(&zeros, SEEN_AT).map_err(Error::io("counters of the fault rules"))?;
-        self.publish(&state)
+        self.replace_lines("rule", &rules.iter().map(Rule::line).collect::<String>())
     }
 
     /// Removes all fault rules. Clocks and the trace are not affected.
@@ -307,9 +330,7 @@ impl Faults {
     /// # Errors
     /// [`Error::Io`].
     pub fn trace(&self, path: &str) -> Result<()> {
-        let mut state = self.state();
-        state.traced = Some(path.into());
-        self.publish(&state)
+        self.replace_lines("trace", &format!("trace {path}\n"))
     }
 
     /// Returns the path of the file in which the recorded file changes are.
@@ -322,13 +343,12 @@ impl Faults {
     /// # Errors
     /// [`Error::Io`].
     pub fn set_ahead(&self, clock: Clock, ahead_ms: i64) -> Result<()> {
-        let mut state = self.state();
-        state.ahead_ns[clock as usize] = ahead_ms * 1_000_000;
-        self.publish(&state)
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        let name = match clock {
+            Clock::Realtime => "realtime",
+            Clock::Monotonic => "monotonic",
+            Clock::Boottime => "boottime",
+        };
+        self.replace_lines(name, &format!("{name} {}\n", ahead_ms * 1_000_000))
     }
 
     fn word(&self, offset: u64) -> Result<u64> {
@@ -337,14 +357,14 @@ impl Faults {
         Ok(u64::from_ne_bytes(bytes))
     }
 
-    /// Writes the rules, then increments the generation, which the library watches.
-    fn publish(&self, state: &State) -> Result<()> {
-        let [realtime, monotonic, boottime] = state.ahead_ns;
-        let mut text = format!("realtime {realtime}\nmonotonic {monotonic}\nboottime {boottime}\n");
-        if let Some(path) = &state.traced {
-            text += &format!("trace {path}\n");
-        }
-        text.extend(state.rules.iter().map(Rule::line));
+    /// Replaces the lines of the file `rules` that start with `prefix`. Then increments the
+    /// generation, which the library watches.
+    fn replace_lines(&self, prefix: &str, lines: &str) -> Result<()> {
+        static WRITER: Mutex<()> = Mutex::new(());
+        let _writer = WRITER.lock().unwrap_or_else(PoisonError::into_inner);
+        let old = fs::read_to_string(self.directory.join("rules")).unwrap_or_default();
+        let text =
+            old.split_inclusive('\n').filter(|line| !line.starts_with(prefix)).collect::<String>() + lines;
         let new = self.directory.join("rules.new");
         fs::write(&new, text).map_err(Error::io("writing the fault rules"))?;
         fs::rename(&new, self.directory.join("rules")).map_err(Error::io("writing the fault rules"))?;

@@ -11,7 +11,7 @@ use std::{
 };
 
 use keystead_chaos::{
-    Builder,
+    Builder, Faults,
     linearizability::{Fault, Trial, Workload, history::Recording},
 };
 
@@ -22,7 +22,7 @@ const TRIAL: Duration = Duration::from_secs(60);
 type Outcome<T> = Result<T, Box<dyn Error>>;
 
 /// Number of faults of a kind, and the longest time without an acknowledged write during one.
-type Faults = BTreeMap<String, (usize, Duration)>;
+type FaultTimes = BTreeMap<String, (usize, Duration)>;
 
 struct Options {
     minutes: u64,
@@ -54,10 +54,10 @@ async fn main() -> Outcome<()> {
     let binary = std::env::current_exe()?.with_file_name("keystead");
     let mut out = std::io::stdout();
     writeln!(out, "seed {seed}: {nodes} nodes, {minutes} minutes")?;
-    let cluster = Box::pin(Builder::new(binary, nodes).with_net().with_faults().ready()).await?;
+    let cluster = Box::pin(Builder::new(binary, nodes).with_net().configure(Faults::preload).ready()).await?;
     let kinds = [Fault::OUTAGES, Fault::OTHERS].concat();
     let begun = Instant::now();
-    let (mut operations, mut faults) = (0, Faults::new());
+    let (mut operations, mut faults) = (0, FaultTimes::new());
     for round in 0.. {
         if begun.elapsed() >= Duration::from_secs(minutes * 60) {
             break;
@@ -81,7 +81,7 @@ async fn main() -> Outcome<()> {
 }
 
 /// Adds the faults of a trial. A fault lasts until the next one begins.
-fn add_faults(recording: &Recording, faults: &mut Faults) {
+fn add_faults(recording: &Recording, faults: &mut FaultTimes) {
     let mut writes: Vec<u64> = recording.operations().iter().filter_map(|o| o.acknowledged_write()).collect();
     writes.sort_unstable();
     let begun = recording.faults();

@@ -12,7 +12,7 @@ use tokio::{
 };
 use tokio_rustls::TlsAcceptor;
 
-use crate::{Error, Result, pki::CertFiles};
+use crate::{CertFiles, Error, Result};
 
 /// Maximum size of a request in bytes.
 const LIMIT: usize = 1 << 20;

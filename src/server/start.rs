@@ -73,7 +73,7 @@ impl DevSettings {
 
 /// Returns whether `operator drill` has started this process. It then ends when the drill is killed.
 fn prepare_drill_node() -> std::io::Result<bool> {
-    let variable = keystead_chaos::drill::DRILL_NODE;
+    let variable = keystead_drill::DRILL_NODE;
     if std::env::var_os(variable).is_none() {
         return Ok(false);
     }

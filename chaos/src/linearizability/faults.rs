@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::{history::Recording, rng::Rng};
-use crate::{Clock, Cluster, Direction, Errno, FileOp, Result, Rule, cluster};
+use crate::{Clock, Cluster, Direction, Errno, Faults, FileOp, Result, Rule, cluster};
 
 const HOUR_MS: u64 = 3_600_000;
 /// Time for a node to become healthy after its disk has space again.
@@ -28,7 +28,7 @@ pub enum Fault {
     LoseRepliesAndKill,
     /// Sets the system clock of a node up to an hour forwards or backwards.
     /// It stays so until the next change. Needs a cluster
-    /// [`with_faults`](crate::Builder::with_faults), like the next one.
+    /// with [`Faults::preload`], like the next one.
     StepRealtimeClock,
     /// Sets the monotonic clock of a node forwards.
     /// Also the clock that includes suspends, or not. Only for clusters that do not rely on clocks,
@@ -37,7 +37,7 @@ pub enum Fault {
     /// Delays all data of a node by short interruptions.
     SlowLink,
     /// Lets one sync of a disk fail, which stops the node, and restarts it.
-    /// Needs a cluster [`with_faults`](crate::Builder::with_faults), like the next one.
+    /// Needs a cluster with [`Faults::preload`], like the next one.
     FailedSync,
     /// Lets a disk refuse writes because it is full.
     FullDisk,
@@ -62,7 +62,7 @@ impl Fault {
     ];
 
     /// Faults of disks and system clocks, slow links, restarts and snapshots.
-    /// They need a cluster [`with_faults`](crate::Builder::with_faults).
+    /// They need a cluster with [`Faults::preload`].
     pub const OTHERS: [Self; 7] = [
         Self::StepRealtimeClock,
         Self::SlowLink,
@@ -134,12 +134,12 @@ impl Fault {
             }
             Self::StepRealtimeClock => {
                 let ahead_ms = seed.between(0, 2 * HOUR_MS) as i64 - HOUR_MS as i64;
-                cluster.at(victim).faults()?.set_ahead(Clock::Realtime, ahead_ms)?;
+                Faults::of(cluster.at(victim))?.set_ahead(Clock::Realtime, ahead_ms)?;
                 say(&format!("{ahead_ms} ms ahead"));
             }
             Self::AdvanceMonotonicClock => {
                 let ahead_ms = (recording.now_us() / 1_000) as i64 * (1 + victim as i64 % 2);
-                let faults = cluster.at(victim).faults()?;
+                let faults = Faults::of(cluster.at(victim))?;
                 faults.set_ahead(Clock::Monotonic, ahead_ms)?;
                 let slept = seed.once_in(2);
                 if !slept {
@@ -157,7 +157,7 @@ impl Fault {
                 }
             }
             Self::FailedSync => {
-                let (node, faults) = (cluster.at(victim), cluster.at(victim).faults()?);
+                let (node, faults) = (cluster.at(victim), Faults::of(cluster.at(victim))?);
                 faults.set(&[Rule::on(&[FileOp::Sync]).at("/data/").times(1).fails(Errno::IO)])?;
                 say("a sync fails");
                 hold(seed, 500, 1_500).await;
@@ -166,7 +166,7 @@ impl Fault {
                 Box::pin(cluster.start_and_unseal(victim)).await?;
             }
             Self::FullDisk => {
-                let faults = cluster.at(victim).faults()?;
+                let faults = Faults::of(cluster.at(victim))?;
                 let writes = [FileOp::Write, FileOp::Open, FileOp::Truncate, FileOp::Mkdir];
                 faults.set(&[Rule::on(&writes).at("/data/").fails(Errno::NOSPC)])?;
                 say("no space");

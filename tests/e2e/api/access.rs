@@ -10,7 +10,7 @@ use std::{
 };
 
 use crate::common::{ready_cluster, three_nodes, time_limit};
-use keystead_chaos::{Client, Clock, Cluster, wait};
+use keystead_chaos::{Client, Clock, Cluster, Faults, wait};
 use serde_json::{Value, json};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -250,7 +250,7 @@ async fn quotas_and_allow_lists_apply_on_every_node() {
 async fn clock_steps_do_not_change_when_tokens_expire() {
     const LOOKUP: &str = "auth/token/lookup-self";
     const HOUR_MS: i64 = 3_600_000;
-    let cluster = Box::pin(three_nodes().with_faults().ready()).await.unwrap();
+    let cluster = Box::pin(three_nodes().configure(Faults::preload).ready()).await.unwrap();
     let leader = cluster.leader().await.unwrap();
     let made = async |ttl: &str| {
         let body = json!({ "ttl": ttl, "policies": ["default"] });
@@ -259,7 +259,7 @@ async fn clock_steps_do_not_change_when_tokens_expire() {
     };
     let (long, short) = (made("30m").await, made("5s").await);
     for (node, hours) in cluster.nodes().iter().zip([1, -1, 2]) {
-        node.faults().unwrap().set_ahead(Clock::Realtime, hours * HOUR_MS).unwrap();
+        Faults::of(node).unwrap().set_ahead(Clock::Realtime, hours * HOUR_MS).unwrap();
     }
     for at in 0..3 {
         assert_eq!(
@@ -291,12 +291,12 @@ async fn clock_steps_do_not_change_when_tokens_expire() {
 #[tokio::test]
 async fn one_wrong_clock_expires_no_token_after_a_power_failure() {
     const LOOKUP: &str = "auth/token/lookup-self";
-    let cluster = Box::pin(three_nodes().with_faults().ready()).await.unwrap();
+    let cluster = Box::pin(three_nodes().configure(Faults::preload).ready()).await.unwrap();
     let body = json!({ "ttl": "24h", "policies": ["default"] });
     let made = cluster.at(0).call("POST", "auth/token/create", Some(&body)).await.unwrap().ok().unwrap();
     let token = made.json()["auth"]["client_token"].as_str().unwrap().to_owned();
     cluster.kill_together(&[0, 1, 2]).unwrap();
-    cluster.at(1).faults().unwrap().set_ahead(Clock::Realtime, 48 * 3_600_000).unwrap();
+    Faults::of(cluster.at(1)).unwrap().set_ahead(Clock::Realtime, 48 * 3_600_000).unwrap();
     for node in cluster.nodes() {
         node.start().await.unwrap();
     }

@@ -9,7 +9,7 @@ use std::{
 };
 
 use crate::common::auto_unseal::{SealKeyFiles, wait_until_unsealed, with_seals};
-use keystead_chaos::{Builder, Cluster, Errno, FileOp, Rule, cli::Output, wait};
+use keystead_chaos::{Builder, Cluster, Errno, Faults, FileOp, Rule, cli::Output, wait};
 use serde_json::json;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -410,14 +410,14 @@ async fn assert_all_equal(cluster: &Cluster, restored: &Output) -> Option<u64> {
 
 #[tokio::test]
 async fn a_restore_is_atomic_when_the_disk_fills_up() {
-    let cluster = Box::pin(crate::common::three_nodes().with_faults().ready()).await.unwrap();
+    let cluster = Box::pin(crate::common::three_nodes().configure(Faults::preload).ready()).await.unwrap();
     write_many(&cluster, 1).await;
     let path = save(&cluster, 0, "many.snap").await;
     write_many(&cluster, 2).await;
     for follower in [false, true] {
         let leader = cluster.leader().await.unwrap();
         let full = if follower { cluster.others(leader)[0] } else { leader };
-        let faults = cluster.at(full).faults().unwrap();
+        let faults = Faults::of(cluster.at(full)).unwrap();
         faults.set(&[Rule::on(&[FileOp::Write]).at("/log/").skip(3).fails(Errno::NOSPC)]).unwrap();
         let restored = restore(&cluster, leader, &path, &[]).await;
         assert!(faults.fault_count(0).unwrap() > 0, "{restored:?}");
@@ -441,7 +441,7 @@ async fn a_restore_is_atomic_when_the_disk_fills_up() {
 
 #[tokio::test]
 async fn a_restore_is_atomic_when_nodes_are_killed() {
-    let cluster = Box::pin(crate::common::three_nodes().with_faults().ready()).await.unwrap();
+    let cluster = Box::pin(crate::common::three_nodes().configure(Faults::preload).ready()).await.unwrap();
     write_many(&cluster, 1).await;
     let path = save(&cluster, 0, "many.snap").await;
     write_many(&cluster, 2).await;
@@ -457,7 +457,7 @@ async fn a_restore_is_atomic_when_nodes_are_killed() {
     ] {
         let leader = cluster.leader().await.unwrap();
         let victim = if follower { cluster.others(leader)[0] } else { leader };
-        let (node, faults) = (cluster.at(victim), cluster.at(victim).faults().unwrap());
+        let (node, faults) = (cluster.at(victim), Faults::of(cluster.at(victim)).unwrap());
         faults.set(&[rule]).unwrap();
         let restored = restore(&cluster, leader, &path, &[]).await;
         wait::until("the node to be killed", TIMEOUT, || async {
@@ -524,7 +524,7 @@ async fn a_restore_into_a_new_node_can_be_repeated_after_a_crash() {
     let node = cluster.at(0);
     node.kill();
     node.wipe().unwrap();
-    let faults = node.faults().unwrap();
+    let faults = Faults::of(node).unwrap();
     node.start().await.unwrap();
     assert_waits(&restore(&cluster, 0, &path, &[]).await);
     let data = node.data_dir().display().to_string();

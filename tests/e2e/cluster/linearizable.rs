@@ -8,7 +8,7 @@ use crate::common::three_nodes;
 use std::time::{Duration, Instant};
 
 use keystead_chaos::{
-    Cluster,
+    Cluster, Faults,
     linearizability::{CheckStats, Fault, Trial, Workload, check},
 };
 use keystead_storage::Safety;
@@ -37,7 +37,7 @@ fn length(short: u64) -> Duration {
 
 async fn cluster(reads: &'static str) -> Cluster {
     let clocks = reads == "quorum";
-    let builder = if clocks { three_nodes().with_faults() } else { three_nodes() };
+    let builder = if clocks { three_nodes().configure(Faults::preload) } else { three_nodes() };
     let builder = builder.with_net().configure(move |_, config| {
         config.lines.push(format!("linearizable_reads = \"{reads}\""));
     });

@@ -11,7 +11,7 @@ use std::{
 
 use crate::common::{long_tests, ready_cluster, three_nodes};
 use keystead_chaos::{
-    Clock, Cluster, Node, Response,
+    Clock, Cluster, Faults, Node, Response,
     load::{Load, WriteOutcome},
     ports, wait,
 };
@@ -388,7 +388,7 @@ async fn case_24_membership_changes_never_create_two_quorums() {
 
 #[tokio::test]
 async fn autopilot_removes_dead_members_and_ignores_clock_changes() {
-    let cluster = Box::pin(three_nodes().with_faults().ready()).await.unwrap();
+    let cluster = Box::pin(three_nodes().configure(Faults::preload).ready()).await.unwrap();
     let config = json!({
         "cleanup_dead_servers": true, "min_quorum": 3, "dead_server_last_contact_threshold": "60s",
         "server_stabilization_time": "1s",
@@ -397,7 +397,7 @@ async fn autopilot_removes_dead_members_and_ignores_clock_changes() {
     let n4 = join_node(&cluster, "n4").await;
     wait_for_members(&cluster, &["n1", "n2", "n3", "n4"], &[]).await;
     for (node, hours) in cluster.nodes().iter().zip([1, -1, 2]) {
-        node.faults().unwrap().set_ahead(Clock::Realtime, hours * 3_600_000).unwrap();
+        Faults::of(node).unwrap().set_ahead(Clock::Realtime, hours * 3_600_000).unwrap();
     }
     n4.kill();
     let killed = std::time::Instant::now();

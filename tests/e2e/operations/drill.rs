@@ -4,7 +4,8 @@ use crate::common::auto_unseal::{SealKeyFiles, wait_until_unsealed, with_seals};
 use crate::common::{BINARY, one_node, ready_cluster};
 use std::{fs, path::PathBuf, time::Duration};
 
-use keystead_chaos::{Cli, Client, Load, MockServer, Output, Process, drill::Drill, ports, wait};
+use keystead_chaos::{Cli, Client, Load, MockServer, Output, Process, ports, wait};
+use keystead_drill::Drill;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 use tempfile::TempDir;

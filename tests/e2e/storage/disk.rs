@@ -10,7 +10,8 @@ use std::{
 
 use crate::common::{one_node, three_nodes, time_limit};
 use keystead_chaos::{
-    Builder, Client, Cluster, Errno, FileOp, Load, Response, Rule, SmallDisk, load::WriteOutcome, skip, wait,
+    Builder, Client, Cluster, Errno, Faults, FileOp, Load, Response, Rule, SmallDisk, load::WriteOutcome,
+    skip, wait,
 };
 use serde_json::json;
 
@@ -299,11 +300,12 @@ async fn fill_single_node(log_engine: &'static str) {
 
 #[tokio::test]
 async fn a_leader_with_a_hung_disk_transfers_leadership() {
-    let cluster = Box::pin(three_nodes().with_faults().configure(open_metrics).ready()).await.unwrap();
+    let cluster =
+        Box::pin(three_nodes().configure(Faults::preload).configure(open_metrics).ready()).await.unwrap();
     let load = load(&cluster);
     wait_for_writes(&load, 20).await;
     let hung = cluster.leader().await.unwrap();
-    let faults = cluster.at(hung).faults().unwrap();
+    let faults = Faults::of(cluster.at(hung)).unwrap();
     faults.set(&[Rule::on(&[FileOp::Sync]).at("/log/").hangs()]).unwrap();
     let start = Instant::now();
     let next = wait_for_other_leader(&cluster, hung).await;
@@ -340,7 +342,7 @@ async fn write_past_memtable(cluster: &Cluster, at: usize) {
 /// restart it follows again.
 async fn assert_failover_on_disk_fault(cluster: &Cluster, load: &Load, rule: Rule, what: &str, why: &str) {
     let failed = cluster.leader().await.unwrap();
-    let faults = cluster.at(failed).faults().unwrap();
+    let faults = Faults::of(cluster.at(failed)).unwrap();
     faults.set(&[rule]).unwrap();
     if what == "state" {
         write_past_memtable(cluster, failed).await;
@@ -368,7 +370,8 @@ async fn assert_failover_on_disk_fault(cluster: &Cluster, load: &Load, rule: Rul
 
 #[tokio::test]
 async fn a_failed_sync_or_write_stops_the_node_and_another_leads() {
-    let cluster = Box::pin(three_nodes().with_faults().configure(open_metrics).ready()).await.unwrap();
+    let cluster =
+        Box::pin(three_nodes().configure(Faults::preload).configure(open_metrics).ready()).await.unwrap();
     let load = load(&cluster);
     wait_for_writes(&load, 20).await;
     let faults = [
@@ -385,13 +388,14 @@ async fn a_failed_sync_or_write_stops_the_node_and_another_leads() {
 
 #[tokio::test]
 async fn a_write_waits_for_disk_space_that_vanished() {
-    let cluster = Box::pin(three_nodes().with_faults().configure(open_metrics).ready()).await.unwrap();
+    let cluster =
+        Box::pin(three_nodes().configure(Faults::preload).configure(open_metrics).ready()).await.unwrap();
     let load = load(&cluster);
     wait_for_writes(&load, 20).await;
     let pids: Vec<_> = cluster.nodes().iter().map(|node| node.pid()).collect();
     for (half, error) in [("/log/", Errno::NOSPC), ("/state/", Errno::DQUOT)] {
         let full = cluster.leader().await.unwrap();
-        let faults = cluster.at(full).faults().unwrap();
+        let faults = Faults::of(cluster.at(full)).unwrap();
         faults.set(&[Rule::on(&[FileOp::Write]).at(half).fails(error)]).unwrap();
         if half == "/state/" {
             write_past_memtable(&cluster, full).await;
@@ -519,7 +523,8 @@ async fn a_follower_installs_a_snapshot_when_its_disk_has_space() {
 
 #[tokio::test]
 async fn a_follower_catches_up_after_its_disk_was_full() {
-    let cluster = Box::pin(three_nodes().with_faults().configure(open_metrics).ready()).await.unwrap();
+    let cluster =
+        Box::pin(three_nodes().configure(Faults::preload).configure(open_metrics).ready()).await.unwrap();
     let leader = cluster.leader().await.unwrap();
     let behind = cluster.others(leader)[0];
     cluster.at(leader).put("before", &json!({ "n": 1 })).await.unwrap();
@@ -531,7 +536,7 @@ async fn a_follower_catches_up_after_its_disk_was_full() {
         cluster.at(leader).put(&format!("large/{n}"), &json!({ "value": value })).await.unwrap();
     }
     let node = cluster.at(behind);
-    let faults = node.faults().unwrap();
+    let faults = Faults::of(node).unwrap();
     // The disk becomes full after some files of the state are written.
     faults.set(&[Rule::on(&[FileOp::Write]).at("/state/").skip(40).fails(Errno::NOSPC)]).unwrap();
     node.start().await.unwrap();

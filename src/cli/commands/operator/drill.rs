@@ -5,8 +5,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use keystead_chaos::drill::{Backup, Drill, Settings};
-use keystead_chaos::drill_result::{Measurement, RestoredSnapshot, Verdict, millis, precise_millis};
+use keystead_drill::measurement::{Measurement, RestoredSnapshot, Verdict, millis, precise_millis};
+use keystead_drill::{Backup, Drill, Settings};
 use keystead_raft::wall_ms;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -303,8 +303,7 @@ fn rehearse(
     let abort = async {
         aborted.wait_for(Option::is_some).await.ok().and_then(|why| why.clone()).unwrap_or_default()
     };
-    let measured =
-        runtime.block_on(Box::pin(keystead_chaos::drill::run(drill, settings, &mut progress, abort)));
+    let measured = runtime.block_on(Box::pin(keystead_drill::run(drill, settings, &mut progress, abort)));
     invocation.ui.progress("");
     measured
 }

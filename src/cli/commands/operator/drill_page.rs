@@ -2,8 +2,8 @@
 
 use std::fmt::Write as _;
 
-use keystead_chaos::drill::Drill;
-use keystead_chaos::drill_result::{Measurement, Verdict, age, seconds};
+use keystead_drill::Drill;
+use keystead_drill::measurement::{Measurement, Verdict, age, seconds};
 
 use super::drill::DrillRun;
 

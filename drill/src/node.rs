@@ -15,7 +15,7 @@ use rustix::process::Signal;
 use rustls::ClientConfig;
 use serde_json::{Value, json};
 
-use crate::{Client, Error, Faults, NodeConfig, Process, Response, Result, wait};
+use crate::{Client, Error, NodeConfig, Process, Response, Result, wait};
 
 /// Maximum time for a node to unseal.
 /// A joining node copies the complete state first.
@@ -36,7 +36,6 @@ pub struct Node {
     client: Mutex<Client>,
     process: Mutex<Option<Process>>,
     pid: Arc<AtomicU32>,
-    faults: Mutex<Option<Faults>>,
 }
 
 impl Node {
@@ -56,7 +55,6 @@ impl Node {
             client,
             process: Mutex::new(None),
             pid: Arc::default(),
-            faults: Mutex::new(None),
         }
     }
 
@@ -71,14 +69,15 @@ impl Node {
     }
 
     /// Changes the node's configuration for its next start.
-    pub fn configure(&self, change: impl FnOnce(&mut NodeConfig)) {
+    pub fn configure<T>(&self, change: impl FnOnce(&mut NodeConfig) -> T) -> T {
         let mut config = lock(&self.config);
         let api = config.api;
-        change(&mut config);
+        let result = change(&mut config);
         if config.api != api {
             let mut client = lock(&self.client);
             *client = client.clone().with_address(config.api);
         }
+        result
     }
 
     /// Returns the address of the node's API.
@@ -129,21 +128,6 @@ impl Node {
         *client = client.clone().with_token(token);
     }
 
-    /// Returns the control of disk and clock faults of this node.
-    /// They work from the next start after the first call.
-    ///
-    /// # Errors
-    /// As [`Faults::new`].
-    pub fn faults(&self) -> Result<Faults> {
-        let mut faults = lock(&self.faults);
-        if let Some(faults) = &*faults {
-            return Ok(faults.clone());
-        }
-        let new = Faults::new(&self.directory.join("faults"))?;
-        *faults = Some(new.clone());
-        Ok(new)
-    }
-
     /// Returns a shared variable with the current process id. It is 0 while the node does not run.
     pub fn pid_cell(&self) -> Arc<AtomicU32> {
         self.pid.clone()
@@ -172,9 +156,6 @@ impl Node {
             }
         }
         command.env("HOME", &self.directory).envs(self.config().environment);
-        if let Some(faults) = &*lock(&self.faults) {
-            command.envs(faults.env());
-        }
         let process = Process::start(&self.name(), command, &self.log_file())?;
         self.pid.store(process.pid(), Ordering::Release);
         *self.process() = Some(process);

@@ -82,7 +82,7 @@ pub struct Measurement {
 
 impl Measurement {
     /// Creates the result of a drill that has not run yet.
-    pub fn new(drill: crate::drill::Drill, max_without_writes: Duration) -> Self {
+    pub fn new(drill: crate::Drill, max_without_writes: Duration) -> Self {
         let max_without_writes_ms = millis(max_without_writes);
         Self { drill: drill.to_string(), max_without_writes_ms, ..Self::default() }
     }
@@ -125,7 +125,7 @@ impl Measurement {
 
     /// Returns whether requests failed during a planned change of the leader, which must cause none.
     pub fn has_unexpected_errors(&self) -> bool {
-        self.errors > 0 && self.drill == crate::drill::Drill::LeaderTransfer.name()
+        self.errors > 0 && self.drill == crate::Drill::LeaderTransfer.name()
     }
 
     /// Returns whether the operator's snapshot is older than its limit.
@@ -193,7 +193,7 @@ pub fn precise_millis(time: Duration) -> f64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::drill::Drill;
+    use crate::Drill;
 
     fn measured(drill: Drill, end_ms: u32) -> Measurement {
         let mut measured = Measurement::new(drill, Duration::from_secs(5));

@@ -15,8 +15,8 @@ use zeroize::Zeroizing;
 
 use crate::{
     Builder, Client, Cluster, Error, History, Load, Node, Result,
-    drill_result::{Measurement, RestoredSnapshot, Verdict, millis, precise_millis},
     load::WriteOutcome,
+    measurement::{Measurement, RestoredSnapshot, Verdict, millis, precise_millis},
     small_disk::SmallDisk,
     softhsm, wait,
 };

@@ -37,7 +37,6 @@ pub struct Builder {
     nodes: usize,
     name: String,
     proxied: bool,
-    faulty: bool,
     changes: Vec<Change>,
 }
 
@@ -46,7 +45,7 @@ impl Builder {
     /// The environment variable `KEYSTEAD_BIN` overrides the executable.
     pub fn new(binary: impl Into<PathBuf>, nodes: usize) -> Self {
         let binary = std::env::var_os("KEYSTEAD_BIN").map_or_else(|| binary.into(), PathBuf::from);
-        Self { binary, nodes, name: "n".into(), proxied: false, faulty: false, changes: Vec::new() }
+        Self { binary, nodes, name: "n".into(), proxied: false, changes: Vec::new() }
     }
 
     /// Sets the prefix of the node names, which is `n` by default.
@@ -60,13 +59,6 @@ impl Builder {
     #[must_use]
     pub fn with_net(mut self) -> Self {
         self.proxied = true;
-        self
-    }
-
-    /// Prepares the nodes for disk and clock faults ([`Node::faults`]) from their first start.
-    #[must_use]
-    pub fn with_faults(mut self) -> Self {
-        self.faulty = true;
         self
     }
 
@@ -124,11 +116,6 @@ impl Builder {
         let ends: Vec<_> = configs.iter().map(|config| (config.cluster_advertised, config.cluster)).collect();
         for config in configs {
             cluster.nodes.push(cluster.node(config));
-        }
-        if self.faulty {
-            for node in &cluster.nodes {
-                node.faults()?;
-            }
         }
         if self.proxied {
             let pids = cluster.nodes.iter().map(|node| node.pid_cell()).collect();
