@@ -4,6 +4,7 @@
 //!   address.
 //! - [`LogRateLimiter`] bounds the log lines that clients can cause.
 
+#![warn(unreachable_pub, unnameable_types)] // `pub` means that other crates can use the item
 #![cfg_attr(test, allow(clippy::unwrap_used))] // in a test, a panic is the report
 
 mod fair_semaphore;

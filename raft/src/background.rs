@@ -23,7 +23,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const MAX_LOG_BYTES: u64 = 32 << 20;
 
 /// Pings all members every second, to learn their addresses, free disk space and wall clocks.
-pub async fn ping_members(view: ClusterView, pool: Arc<Pool>) {
+pub(crate) async fn ping_members(view: ClusterView, pool: Arc<Pool>) {
     loop {
         for member in &view.directory.current().members {
             let id = member.raft_id;
@@ -58,7 +58,7 @@ async fn ping(view: &ClusterView, pool: &Arc<Pool>, id: u64) {
 
 /// Requests the cluster time from the leader every second, on an unsealed standby.
 /// The leader sends it on a channel that needs a proof of the root key.
-pub async fn follow_cluster_time(view: ClusterView, pool: Arc<Pool>, clock: Arc<ClusterClock>) {
+pub(crate) async fn follow_cluster_time(view: ClusterView, pool: Arc<Pool>, clock: Arc<ClusterClock>) {
     loop {
         tokio::time::sleep(INTERVAL).await;
         let leader = view.leader().filter(|_| view.follows_a_leader() && !view.local_status.is_sealed());
@@ -74,7 +74,7 @@ pub async fn follow_cluster_time(view: ClusterView, pool: Arc<Pool>, clock: Arc<
 
 /// Background task that purges the Raft log when it exceeds a size in bytes.
 /// openraft purges it by number of entries.
-pub struct LogPurger {
+pub(crate) struct LogPurger {
     /// openraft, the local status and the disk.
     pub view: ClusterView,
     /// The log.
@@ -89,7 +89,7 @@ pub struct LogPurger {
 
 impl LogPurger {
     /// Checks the size of the log every second and purges it if needed, until replication stops.
-    pub async fn run(self) {
+    pub(crate) async fn run(self) {
         loop {
             tokio::time::sleep(INTERVAL).await;
             let bytes = self.log.size_bytes();
@@ -125,7 +125,7 @@ impl LogPurger {
 
 /// Closes the connections of members that were removed from the cluster.
 /// `removed` changes with each removal.
-pub async fn disconnect_removed(
+pub(crate) async fn disconnect_removed(
     view: ClusterView,
     pool: Arc<Pool>,
     connections: Arc<Connections>,
@@ -142,7 +142,7 @@ pub async fn disconnect_removed(
 }
 
 /// Writes changed addresses of members into the replicated member directory, on the leader.
-pub async fn update_addresses(view: ClusterView, directory: Arc<DirectoryWriter>) {
+pub(crate) async fn update_addresses(view: ClusterView, directory: Arc<DirectoryWriter>) {
     loop {
         tokio::time::sleep(INTERVAL).await;
         let has_changed = |member: &DirectoryMember| changed_addresses(&view, member).is_some();

@@ -17,7 +17,7 @@ const NS_PER_MS: u128 = 1_000_000;
 /// It advances with the monotonic clock and approaches the wall clocks of a majority of the voters,
 /// by at most a tenth of the elapsed time. It jumps forward only if no leader has reported the time
 /// recently, for example after the whole cluster was down. A single wrong clock has no effect.
-pub struct ClusterClock {
+pub(crate) struct ClusterClock {
     inner: Mutex<Anchor>,
 }
 
@@ -37,7 +37,7 @@ struct Anchor {
 /// Time range on which the wall clocks of a majority of the voters agree.
 /// In milliseconds since the Unix epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct MajorityTime {
+pub(crate) struct MajorityTime {
     /// A majority of the clocks shows this time or a later one.
     pub at_least_ms: u64,
     /// A majority of the clocks shows this time or an earlier one.
@@ -47,7 +47,7 @@ pub struct MajorityTime {
 impl MajorityTime {
     /// Computes the time range on which the wall clocks of a majority of `voters` voters agree.
     /// Returns `None` if fewer than a majority of the clocks are known.
-    pub fn of(mut clocks_ms: Vec<u64>, voters: usize) -> Option<Self> {
+    pub(crate) fn of(mut clocks_ms: Vec<u64>, voters: usize) -> Option<Self> {
         let quorum = voters / 2 + 1;
         clocks_ms.sort_unstable();
         let at_least_ms = *clocks_ms.len().checked_sub(quorum).and_then(|at| clocks_ms.get(at))?;
@@ -93,14 +93,14 @@ pub fn wall_ms() -> u64 {
 
 impl ClusterClock {
     /// Creates a clock that has no time until a log entry or a message of the leader sets it.
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let inner =
             Anchor { cluster_ns: 0, at: Instant::now(), last_report: None, majority: None, reported_ns: 0 };
         Self { inner: Mutex::new(inner) }
     }
 
     /// Records the cluster time that the current leader reported.
-    pub fn record_leader_time(&self, cluster_ms: u64) {
+    pub(crate) fn record_leader_time(&self, cluster_ms: u64) {
         let mut anchor = self.inner.lock();
         let now = Instant::now();
         let later = anchor.now_ns(now).max(u128::from(cluster_ms) * NS_PER_MS);
@@ -110,7 +110,7 @@ impl ClusterClock {
 
     /// Moves cluster time forward to that of a log entry, unless it is later already.
     /// The entry may be old, so its time is only a lower limit.
-    pub fn raise_to(&self, cluster_ms: u64) {
+    pub(crate) fn raise_to(&self, cluster_ms: u64) {
         let mut anchor = self.inner.lock();
         let now = Instant::now();
         let later = anchor.now_ns(now).max(u128::from(cluster_ms) * NS_PER_MS);
@@ -118,25 +118,25 @@ impl ClusterClock {
     }
 
     /// Records the wall clocks of a majority of the voters, to which cluster time is adjusted.
-    pub fn set_majority(&self, time: MajorityTime) {
+    pub(crate) fn set_majority(&self, time: MajorityTime) {
         self.inner.lock().majority = Some((time, Instant::now()));
     }
 
     /// Returns whether cluster time is reliable enough for a new leader to serve requests.
     /// A leader must have reported it recently, or the clocks of a majority must be known.
-    pub fn is_known(&self) -> bool {
+    pub(crate) fn is_known(&self) -> bool {
         let anchor = self.inner.lock();
         let now = Instant::now();
         anchor.is_reported(now) || anchor.majority_ns(now).is_some()
     }
 
     /// Returns the cluster time in milliseconds since the Unix epoch.
-    pub fn now_ms(&self) -> u64 {
+    pub(crate) fn now_ms(&self) -> u64 {
         self.inner.lock().report_ms(Instant::now())
     }
 
     /// Adjusts cluster time towards the wall clocks of the majority and returns it. Leader only.
-    pub fn adjusted_now_ms(&self) -> u64 {
+    pub(crate) fn adjusted_now_ms(&self) -> u64 {
         let mut anchor = self.inner.lock();
         let now = Instant::now();
         let elapsed = now.duration_since(anchor.at).as_nanos();
@@ -175,7 +175,7 @@ impl Default for ClusterClock {
 
 /// Detects that this machine was suspended, which makes the leader lease unreliable.
 /// While it is suspended, CLOCK_BOOTTIME advances and CLOCK_MONOTONIC does not.
-pub struct SuspendWatch {
+pub(crate) struct SuspendWatch {
     /// The last difference, and when it last changed.
     inner: Mutex<(Option<i128>, Option<Instant>)>,
 }
@@ -199,12 +199,12 @@ fn boottime_minus_monotonic_ns() -> Option<i128> {
 
 impl SuspendWatch {
     /// Starts watching whether this machine is suspended.
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self { inner: Mutex::new((boottime_minus_monotonic_ns(), None)) }
     }
 
     /// Returns whether the machine was suspended during the last `window`.
-    pub fn suspended_within(&self, window: Duration) -> bool {
+    pub(crate) fn suspended_within(&self, window: Duration) -> bool {
         let difference = boottime_minus_monotonic_ns();
         let mut inner = self.inner.lock();
         if let Some(difference) = difference {

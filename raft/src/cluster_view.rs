@@ -20,7 +20,7 @@ use crate::{
 
 /// What this node knows about the cluster: members, their status, and the leader.
 #[derive(Clone)]
-pub struct ClusterView {
+pub(crate) struct ClusterView {
     /// openraft's handle.
     pub raft: Raft,
     /// The replicated directory.
@@ -40,7 +40,7 @@ pub struct ClusterView {
 }
 
 /// Last log entry of the leader, and the last one that each follower is known to have.
-pub struct ReplicationProgress {
+pub(crate) struct ReplicationProgress {
     last: Option<keystead_storage::LogId>,
     purged: Option<keystead_storage::LogId>,
     followers: std::collections::BTreeMap<u64, keystead_storage::LogId>,
@@ -49,23 +49,23 @@ pub struct ReplicationProgress {
 
 impl ReplicationProgress {
     /// Returns the index of the last entry in the leader's log.
-    pub fn last_index(&self) -> u64 {
+    pub(crate) fn last_index(&self) -> u64 {
         self.last.map_or(0, |last| last.index)
     }
 
     /// Returns term and index of the last log entry that a node is known to have.
-    pub fn last_log_id(&self, raft_id: u64) -> Option<keystead_storage::LogId> {
+    pub(crate) fn last_log_id(&self, raft_id: u64) -> Option<keystead_storage::LogId> {
         if raft_id == self.local { self.last } else { self.followers.get(&raft_id).copied() }
     }
 
     /// Returns how many log entries a node lacks compared to the leader; `None` if unknown.
-    pub fn missing_entries(&self, raft_id: u64) -> Option<u64> {
+    pub(crate) fn missing_entries(&self, raft_id: u64) -> Option<u64> {
         let index = if raft_id == self.local { self.last_index() } else { self.last_log_id(raft_id)?.index };
         Some(self.last_index().saturating_sub(index))
     }
 
     /// Returns whether a node lacks entries that the leader's log no longer has.
-    pub fn needs_snapshot(&self, raft_id: u64) -> bool {
+    pub(crate) fn needs_snapshot(&self, raft_id: u64) -> bool {
         self.last_log_id(raft_id)
             .is_some_and(|last| self.purged.is_some_and(|purged| last.index < purged.index))
     }
@@ -73,28 +73,28 @@ impl ReplicationProgress {
 
 impl ClusterView {
     /// Returns whether this node is unsealed and the active leader, so that it may change members.
-    pub fn is_unsealed_leader(&self) -> bool {
+    pub(crate) fn is_unsealed_leader(&self) -> bool {
         self.leadership.borrow().is_self && !self.local_status.is_sealed()
     }
 
     /// Returns the Raft id of the current leader, if one is known.
-    pub fn leader(&self) -> Option<u64> {
+    pub(crate) fn leader(&self) -> Option<u64> {
         self.leadership.borrow().leader.as_ref().map(|leader| leader.raft_id)
     }
 
     /// Returns whether another node is known to be the leader.
-    pub fn follows_a_leader(&self) -> bool {
+    pub(crate) fn follows_a_leader(&self) -> bool {
         self.leader().is_some_and(|leader| !self.is_local(leader))
     }
 
     /// Returns whether a Raft id is that of this node.
-    pub fn is_local(&self, raft_id: u64) -> bool {
+    pub(crate) fn is_local(&self, raft_id: u64) -> bool {
         raft_id == self.local_node.raft_id
     }
 
     /// Returns the time since the last message from a node.
     /// For a node without contact it is the uptime of this process.
-    pub fn time_since_contact(&self, raft_id: u64) -> Duration {
+    pub(crate) fn time_since_contact(&self, raft_id: u64) -> Duration {
         if self.is_local(raft_id) {
             return Duration::ZERO;
         }
@@ -103,7 +103,7 @@ impl ClusterView {
     }
 
     /// Returns the last known status of a node, or the default if there was no contact.
-    pub fn node_status(&self, raft_id: u64) -> NodeStatus {
+    pub(crate) fn node_status(&self, raft_id: u64) -> NodeStatus {
         match self.is_local(raft_id) {
             true => self.local_status.current(),
             false => self.peers.status(raft_id).map(|peer| peer.node_status).unwrap_or_default(),
@@ -112,7 +112,7 @@ impl ClusterView {
 
     /// Returns the current wall clock of a node, in milliseconds since the Unix epoch.
     /// `None` if the node has not reported it recently.
-    pub fn wall_ms(&self, raft_id: u64) -> Option<u64> {
+    pub(crate) fn wall_ms(&self, raft_id: u64) -> Option<u64> {
         match self.is_local(raft_id) {
             true => Some(wall_ms()),
             false => self.peers.status(raft_id)?.wall_ms(),
@@ -120,7 +120,7 @@ impl ClusterView {
     }
 
     /// Returns how far the log of each follower is replicated. Only the leader knows it.
-    pub fn progress(&self) -> ReplicationProgress {
+    pub(crate) fn progress(&self) -> ReplicationProgress {
         let metrics = self.raft.data_metrics();
         let metrics = metrics.borrow_watched();
         let followers = metrics.replication.iter().flatten();
@@ -134,7 +134,7 @@ impl ClusterView {
 
     /// Returns whether a voter of Raft's membership is still a voter in the member directory.
     /// Raft's membership follows the directory a moment later.
-    pub fn keeps_vote(&self, directory: &Directory, raft_id: u64) -> bool {
+    pub(crate) fn keeps_vote(&self, directory: &Directory, raft_id: u64) -> bool {
         !directory.is_tombstoned(raft_id) && directory.member(raft_id).is_none_or(|member| member.voter)
     }
 }

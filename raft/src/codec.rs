@@ -24,25 +24,25 @@ pub enum DecodeError {
 }
 
 /// Appends a byte string with its length before it: `length[4]`, then the bytes.
-pub fn put_prefixed(out: &mut BytesMut, bytes: &[u8]) {
+pub(crate) fn put_prefixed(out: &mut BytesMut, bytes: &[u8]) {
     out.put_u32(bytes.len() as u32);
     out.put_slice(bytes);
 }
 
 /// Terms and indexes in messages must be below this number. Larger ones could overflow.
-pub const TERM_AND_INDEX_LIMIT: u64 = 1 << 62;
+pub(crate) const TERM_AND_INDEX_LIMIT: u64 = 1 << 62;
 
 /// Reads integers and byte strings from the front of a buffer, without copying them.
-pub struct Reader(Bytes);
+pub(crate) struct Reader(Bytes);
 
 impl Reader {
     /// Creates a reader at the start of `bytes`.
-    pub fn new(bytes: Bytes) -> Self {
+    pub(crate) fn new(bytes: Bytes) -> Self {
         Self(bytes)
     }
 
     /// Returns the number of bytes that were not read yet.
-    pub fn remaining(&self) -> usize {
+    pub(crate) fn remaining(&self) -> usize {
         self.0.len()
     }
 
@@ -51,13 +51,13 @@ impl Reader {
     }
 
     /// Reads one byte.
-    pub fn u8(&mut self) -> Result<u8, DecodeError> {
+    pub(crate) fn u8(&mut self) -> Result<u8, DecodeError> {
         self.need(1)?;
         Ok(self.0.get_u8())
     }
 
     /// Reads a boolean. Only the bytes 0 and 1 are valid, so that every message has one encoding.
-    pub fn bool(&mut self) -> Result<bool, DecodeError> {
+    pub(crate) fn bool(&mut self) -> Result<bool, DecodeError> {
         match self.u8()? {
             0 => Ok(false),
             1 => Ok(true),
@@ -66,19 +66,19 @@ impl Reader {
     }
 
     /// Reads a big-endian `u32`.
-    pub fn u32(&mut self) -> Result<u32, DecodeError> {
+    pub(crate) fn u32(&mut self) -> Result<u32, DecodeError> {
         self.need(4)?;
         Ok(self.0.get_u32())
     }
 
     /// Reads a big-endian `u64`.
-    pub fn u64(&mut self) -> Result<u64, DecodeError> {
+    pub(crate) fn u64(&mut self) -> Result<u64, DecodeError> {
         self.need(8)?;
         Ok(self.0.get_u64())
     }
 
     /// Reads a Raft term or log index. Numbers from [`TERM_AND_INDEX_LIMIT`] on are an error.
-    pub fn term_or_index(&mut self) -> Result<u64, DecodeError> {
+    pub(crate) fn term_or_index(&mut self) -> Result<u64, DecodeError> {
         match self.u64()? {
             count if count < TERM_AND_INDEX_LIMIT => Ok(count),
             _ => Err(DecodeError::Invalid("count")),
@@ -86,7 +86,7 @@ impl Reader {
     }
 
     /// Reads the next `N` bytes.
-    pub fn array<const N: usize>(&mut self) -> Result<[u8; N], DecodeError> {
+    pub(crate) fn array<const N: usize>(&mut self) -> Result<[u8; N], DecodeError> {
         self.need(N)?;
         let mut out = [0; N];
         self.0.copy_to_slice(&mut out);
@@ -94,24 +94,24 @@ impl Reader {
     }
 
     /// Returns the next `len` bytes without copying them.
-    pub fn bytes(&mut self, len: usize) -> Result<Bytes, DecodeError> {
+    pub(crate) fn bytes(&mut self, len: usize) -> Result<Bytes, DecodeError> {
         self.need(len)?;
         Ok(self.0.split_to(len))
     }
 
     /// Returns a length-prefixed byte string without copying it.
-    pub fn prefixed_bytes(&mut self) -> Result<Bytes, DecodeError> {
+    pub(crate) fn prefixed_bytes(&mut self) -> Result<Bytes, DecodeError> {
         let len = self.u32()? as usize;
         self.bytes(len)
     }
 
     /// Reads a length-prefixed UTF-8 string.
-    pub fn string(&mut self) -> Result<String, DecodeError> {
+    pub(crate) fn string(&mut self) -> Result<String, DecodeError> {
         String::from_utf8(self.prefixed_bytes()?.to_vec()).map_err(|_| DecodeError::Invalid("UTF-8"))
     }
 
     /// Checks that the buffer has been read completely.
-    pub fn finish(self) -> Result<(), DecodeError> {
+    pub(crate) fn finish(self) -> Result<(), DecodeError> {
         match self.0.len() {
             0 => Ok(()),
             left => Err(DecodeError::Trailing(left)),

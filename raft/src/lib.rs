@@ -39,6 +39,8 @@
 //! Sources: the [Raft paper](https://raft.github.io/raft.pdf) and [Ongaro's
 //! dissertation](https://github.com/ongardie/dissertation).
 
+#![warn(unreachable_pub, unnameable_types)] // `pub` means that other crates can use the item
+
 mod application;
 mod background;
 mod clock;
@@ -61,17 +63,19 @@ mod types;
 
 pub use application::{Application, Peer, TagCheck};
 pub use clock::wall_ms;
+pub use codec::DecodeError;
 pub use consensus::{
     BoxFuture, Consensus, DiskShortage, ForwardError, LeaderInfo, Leadership, MAX_LEADER_WAIT, ProposeError,
     ProposeOutcome, ReadBarrier, ReadError,
 };
 pub use keys::accepted::{CertificateRequest, KeyRotationStep};
 pub use keys::enrolment::{Enrolment, EnrolmentError, OwnCertificate};
-pub use keys::remote_unseal::{MemberProbe, ProbeResult};
-pub use keys::rotation::{ClusterTlsKeys, MemberKey};
-pub use leadership::transfer::StepDownError;
-pub use membership::autopilot::{AutopilotState, ServerState};
-pub use membership::changes::MemberView;
+pub use keys::remote_unseal::{MemberProbe, ProbeResult, RemoteUnseal};
+pub use keys::rotation::{ClusterTlsKeys, MemberKey, TlsKeys};
+pub use leadership::node_status::{LocalStatus, NodeStatus};
+pub use leadership::transfer::{LeadershipTransfers, StepDownError};
+pub use membership::autopilot::{Autopilot, AutopilotState, ServerState};
+pub use membership::changes::{MemberView, Members};
 pub use membership::directory::{
     AutopilotConfig, CaCertificate, Directory, DirectoryMember, KeyRotation, MembershipError, PinnedKey,
 };
@@ -79,7 +83,9 @@ pub use membership::identity::{
     ClusterParams, Identity, IdentityError, MAX_ENTRY_SIZE, MIN_ENTRY_SIZE, random_raft_id,
 };
 pub use membership::safe_to_stop::{RESTART_TEST_TIMEOUT, StopSafety};
+pub use membership::warnings::MemberWarnings;
 pub use replica::Replica;
 pub use start::{ReplicaConfig, StartError};
-pub use state::verification::{MemberDigest, Verification};
+pub use state::verification::{MemberDigest, Verification, Verifier};
 pub use transport::handshake::{FEATURE_LEVEL, OLDEST_LEVEL};
+pub use transport::peers::PeerStatus;

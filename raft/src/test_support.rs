@@ -12,12 +12,13 @@ pub use crate::{
 
 /// Encoding of messages.
 pub mod codec {
-    pub use crate::codec::{DecodeError, decode, encode};
+    pub use crate::codec::{decode, encode};
 }
 
 /// Log entries.
 pub mod entry {
-    pub use crate::log::entry::{Payload, decode, encode_blank, is_command, to_command};
+    pub use crate::log::entry::{Body, Header, Payload, decode, encode_blank, is_command, to_command};
+    pub use crate::types::Member;
 }
 
 /// Frames of the cluster port.

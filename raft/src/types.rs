@@ -18,7 +18,7 @@ pub struct Member {
 
 /// An encoded log entry that is proposed to Raft. Clones share the bytes.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Proposal(pub Bytes);
+pub(crate) struct Proposal(pub Bytes);
 
 impl fmt::Debug for Proposal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -34,7 +34,7 @@ impl fmt::Display for Proposal {
 
 /// Outcome of applying a log entry, which the proposer gets.
 #[derive(Debug, Clone)]
-pub struct EntryResult(pub storage::Outcome);
+pub(crate) struct EntryResult(pub storage::Outcome);
 
 impl fmt::Display for EntryResult {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -44,7 +44,7 @@ impl fmt::Display for EntryResult {
 
 openraft::declare_raft_types!(
     /// Type parameters of openraft, with one leader per term (Raft paper, section 5.2).
-    pub TypeConfig:
+    pub(crate) TypeConfig:
         D = Proposal,
         R = EntryResult,
         NodeId = u64,
@@ -54,40 +54,40 @@ openraft::declare_raft_types!(
 );
 
 /// openraft's term and index of a log entry.
-pub type RaftLogId = alias::LogIdOf<TypeConfig>;
+pub(crate) type RaftLogId = alias::LogIdOf<TypeConfig>;
 /// openraft's vote: term, node and whether a quorum granted it.
-pub type RaftVote = alias::VoteOf<TypeConfig>;
+pub(crate) type RaftVote = alias::VoteOf<TypeConfig>;
 /// openraft's log entry.
-pub type RaftEntry = alias::EntryOf<TypeConfig>;
+pub(crate) type RaftEntry = alias::EntryOf<TypeConfig>;
 /// openraft's set of voters and learners.
-pub type RaftMembership = openraft::Membership<u64, Member>;
+pub(crate) type RaftMembership = openraft::Membership<u64, Member>;
 /// openraft's membership with the log id of its entry.
-pub type StoredMembership = alias::StoredMembershipOf<TypeConfig>;
+pub(crate) type StoredMembership = alias::StoredMembershipOf<TypeConfig>;
 /// openraft's metadata of a snapshot: last log id and membership.
-pub type SnapshotMeta = alias::SnapshotMetaOf<TypeConfig>;
+pub(crate) type SnapshotMeta = alias::SnapshotMetaOf<TypeConfig>;
 /// openraft's error of a network call.
-pub type RpcError = openraft::errors::RPCError<TypeConfig>;
+pub(crate) type RpcError = openraft::errors::RPCError<TypeConfig>;
 
 type CommittedLeader = alias::CommittedLeaderIdOf<TypeConfig>;
 
 /// Converts a log id from openraft's type to that of the storage crate.
 /// The node field is unused, because a term has one leader.
-pub fn to_storage(id: &RaftLogId) -> storage::LogId {
+pub(crate) fn to_storage(id: &RaftLogId) -> storage::LogId {
     storage::LogId { term: *id.leader_id, node: 0, index: id.index }
 }
 
 /// Converts a log id from the storage crate's type to openraft's.
-pub fn from_storage(id: &storage::LogId) -> RaftLogId {
+pub(crate) fn from_storage(id: &storage::LogId) -> RaftLogId {
     RaftLogId::new(CommittedLeader::from(id.term), id.index)
 }
 
 /// Converts a vote from openraft's type to that of the storage crate.
-pub fn vote_to_storage(vote: &RaftVote) -> storage::Vote {
+pub(crate) fn vote_to_storage(vote: &RaftVote) -> storage::Vote {
     storage::Vote { term: vote.leader_id.term, node: vote.leader_id.voted_for, committed: vote.committed }
 }
 
 /// Converts a vote from the storage crate's type to openraft's.
-pub fn vote_from_storage(vote: &storage::Vote) -> RaftVote {
+pub(crate) fn vote_from_storage(vote: &storage::Vote) -> RaftVote {
     if vote.committed {
         RaftVote::new_committed(vote.term, vote.node)
     } else {
@@ -96,6 +96,6 @@ pub fn vote_from_storage(vote: &storage::Vote) -> RaftVote {
 }
 
 /// Converts a storage error to the type that openraft expects. openraft stops after one.
-pub fn io_error(error: storage::StorageError) -> io::Error {
+pub(crate) fn io_error(error: storage::StorageError) -> io::Error {
     io::Error::other(error)
 }

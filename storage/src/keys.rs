@@ -17,13 +17,13 @@ use bincode::error::{DecodeError, EncodeError};
 use bytes::Bytes;
 
 /// First byte of the keys of unencrypted records.
-pub const CLEAR: u8 = b'c';
+pub(crate) const CLEAR: u8 = b'c';
 /// First byte of the keys of encrypted records and folders.
-pub const SEALED: u8 = b's';
+pub(crate) const SEALED: u8 = b's';
 /// First byte of the keys of restore chunks.
-pub const RESTORE_CHUNK: u8 = b'r';
+pub(crate) const RESTORE_CHUNK: u8 = b'r';
 /// Maximum length of a key in bytes.
-pub const MAX_KEY_BYTES: usize = 16 * 1024;
+pub(crate) const MAX_KEY_BYTES: usize = 16 * 1024;
 
 /// Length of the key of a mount's root folder in bytes: [`SEALED`] and the UUID of the mount.
 pub(crate) const ROOT_BYTES: usize = 17;
@@ -54,20 +54,12 @@ impl RecordKey {
     }
 
     /// Returns the key of the chunk with this sequence number in a restore.
-    pub fn restore_chunk(restore: [u8; 16], sequence: u64) -> Self {
+    pub(crate) fn restore_chunk(restore: [u8; 16], sequence: u64) -> Self {
         let mut bytes = Vec::with_capacity(RESTORE_CHUNK_KEY_BYTES);
         bytes.push(RESTORE_CHUNK);
         bytes.extend_from_slice(&restore);
         bytes.extend_from_slice(&sequence.to_be_bytes());
         Self(bytes.into())
-    }
-
-    /// Returns restore id and sequence number of a restore chunk's key; `None` for other keys.
-    pub fn as_restore_chunk(&self) -> Option<([u8; 16], u64)> {
-        let (area, rest) = self.0.split_first()?;
-        let (restore, sequence) = rest.split_first_chunk::<16>()?;
-        let sequence = sequence.try_into().ok().map(u64::from_be_bytes)?;
-        (*area == RESTORE_CHUNK).then_some((*restore, sequence))
     }
 
     /// Validates the encoded key of a record.
@@ -292,9 +284,9 @@ mod tests {
     fn the_key_of_a_restore_chunk_has_restore_and_sequence() {
         let key = RecordKey::restore_chunk([3; 16], 258);
         assert_eq!(RecordKey::parse(key.as_bytes().to_vec()), Ok(key.clone()));
-        assert_eq!((key.as_restore_chunk(), key.parent()), (Some(([3; 16], 258)), None));
+        assert_eq!(key.as_bytes()[..], [&[RESTORE_CHUNK][..], &[3; 16], &258_u64.to_be_bytes()].concat());
+        assert_eq!(key.parent(), None);
         assert!(RecordKey::parse(key.as_bytes()[..24].to_vec()).is_err());
-        assert_eq!(RecordKey::clear("a-name-of-24-characters--").expect("valid").as_restore_chunk(), None);
     }
 
     #[test]

@@ -30,6 +30,8 @@
 //! 4. `snapshot/`: copies of the state, and restores.
 //! 5. `disk/`: the data directory, free space, slow and failed syncs.
 
+#![warn(unreachable_pub, unnameable_types)] // `pub` means that other crates can use the item
+
 mod cache;
 mod codec;
 mod disk;
@@ -52,8 +54,8 @@ pub use disk::datadir::{
     DataDir, DataDirReset, FORMAT, find_data, read_format, refuse_vault_data, reset_durable_tail,
 };
 pub use disk::files::{read_file, write_file_durably};
-pub use disk::space::{SpaceLevel, SpaceStatus, Watermarks};
-pub use disk::watch::{DiskStatus, DiskWatch, SLOW_SYNC};
+pub use disk::space::{DiskSpace, SpaceLevel, SpaceStatus, Watermarks};
+pub use disk::watch::{DiskStatus, DiskWatch};
 pub use error::{REBUILD, StorageError};
 pub use ids::{LogId, RequestId, Version, Vote};
 pub use keys::{FolderKey, InvalidKey, RecordKey};

@@ -18,7 +18,7 @@ use crate::peer::parse_certificate;
 use crate::{Error, Result};
 
 /// Validity of a CA that `keystead tls ca` creates, in days: ten years.
-pub const CA_DAYS: u32 = 3650;
+pub(crate) const CA_DAYS: u32 = 3650;
 
 /// Default validity of a certificate that `keystead tls cert` issues, in days.
 /// Apple's clients accept no longer one from a private CA.

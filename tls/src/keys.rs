@@ -20,7 +20,7 @@ use crate::{Error, Result};
 ///
 /// # Errors
 /// [`Error::Invalid`] if there is no such key, or if it is encrypted. The error never quotes the text.
-pub fn private_key_from_pem(pem: &[u8], origin: &str) -> Result<PrivateKeyDer<'static>> {
+pub(crate) fn private_key_from_pem(pem: &[u8], origin: &str) -> Result<PrivateKeyDer<'static>> {
     PrivateKeyDer::from_pem_slice(pem).map_err(|_| Error::invalid(origin, missing_key_reason(pem)))
 }
 

@@ -20,6 +20,7 @@
 //! - Private keys that this crate encodes are zeroized on drop.
 //! - Every configuration names its [`CryptoProvider`]. The process-wide default is never used.
 
+#![warn(unreachable_pub, unnameable_types)] // `pub` means that other crates can use the item
 #![cfg_attr(test, allow(clippy::unwrap_used))] // in a test, a panic is the report
 
 mod api_client;

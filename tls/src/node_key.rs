@@ -54,7 +54,7 @@ impl NodeKey {
     }
 
     /// Returns the public key as a SubjectPublicKeyInfo in DER.
-    pub fn spki_der(&self) -> Vec<u8> {
+    pub(crate) fn spki_der(&self) -> Vec<u8> {
         self.0.0.subject_public_key_info()
     }
 

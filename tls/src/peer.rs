@@ -76,7 +76,7 @@ impl PeerName {
     /// Parses the `keystead://` URI that represents a node in its certificate.
     ///
     /// Other spellings are refused, so that equal names have equal URIs.
-    pub fn from_uri(uri: &str) -> Result<PeerName> {
+    pub(crate) fn from_uri(uri: &str) -> Result<PeerName> {
         let refused = |reason: &str| Error::PeerIdentity(format!("its name {uri:?} {reason}"));
         let rest = uri.strip_prefix(SCHEME).ok_or_else(|| refused("is not a keystead:// URI"))?;
         let mut parts = rest.splitn(3, '/');

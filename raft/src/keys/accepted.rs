@@ -15,7 +15,7 @@ use crate::membership::directory::{Directory, DirectoryMember, KeyRotation, Memb
 
 /// Minimum feature level of the cluster at which TLS keys are rotated.
 /// Members of older releases do not report what they have on disk.
-pub const KEYS_LEVEL: u32 = 3;
+pub(crate) const KEYS_LEVEL: u32 = 3;
 
 /// A member's request to the leader to certify its new TLS key.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
@@ -56,7 +56,7 @@ pub enum KeyRotationStep {
 
 impl DirectoryMember {
     /// Returns whether a TLS key, given by its hash, is pinned for this member.
-    pub fn has_key(&self, spki_sha256: &[u8; 32]) -> bool {
+    pub(crate) fn has_key(&self, spki_sha256: &[u8; 32]) -> bool {
         let next = self.next_key.iter().map(|key| &key.spki_sha256);
         std::iter::once(&self.key.spki_sha256).chain(next).any(|key| key == spki_sha256)
     }
@@ -73,7 +73,7 @@ impl Directory {
     ///
     /// A directory without `own` is from before that node joined, and keys may have been replaced
     /// since. The certificate alone decides then.
-    pub fn accepts_key(&self, own: u64, raft_id: u64, spki_sha256: &[u8; 32]) -> bool {
+    pub(crate) fn accepts_key(&self, own: u64, raft_id: u64, spki_sha256: &[u8; 32]) -> bool {
         let is_current = self.member(own).is_some();
         !is_current || self.member(raft_id).is_none_or(|member| member.has_key(spki_sha256))
     }
@@ -86,7 +86,7 @@ impl Directory {
     }
 
     /// Returns whether a member's TLS key must be replaced at the cluster time `now_ms`.
-    pub fn is_key_due(&self, key: &PinnedKey, now_ms: u64) -> bool {
+    pub(crate) fn is_key_due(&self, key: &PinnedKey, now_ms: u64) -> bool {
         let Some(newest) = self.authorities.last() else { return false };
         let KeyRotation { interval_s, due_before_ms, .. } = self.key_rotation;
         let is_old = interval_s > 0 && now_ms.saturating_sub(key.since_ms) / 1_000 >= interval_s;
@@ -102,7 +102,7 @@ impl Directory {
 
     /// Returns what the node with the Raft id `own` must do next to replace its TLS key.
     /// It uses the key `present` and has generated the key `prepared`.
-    pub fn key_step(
+    pub(crate) fn key_step(
         &self,
         own: u64,
         present: &[u8; 32],
@@ -130,7 +130,7 @@ impl Directory {
     /// # Errors
     /// [`MembershipError::Invalid`] when the member's pins or the CA have changed,
     /// [`MembershipError::Removed`].
-    pub fn pin_next_key(
+    pub(crate) fn pin_next_key(
         &mut self,
         raft_id: u64,
         known: ([u8; 32], Option<[u8; 32]>),
@@ -148,7 +148,7 @@ impl Directory {
 
     /// Removes old TLS keys of members that use their next one. Returns whether there were any.
     /// `was_seen` tells whether a member has used a key.
-    pub fn drop_replaced_keys(&mut self, was_seen: impl Fn(u64, &[u8; 32]) -> bool) -> bool {
+    pub(crate) fn drop_replaced_keys(&mut self, was_seen: impl Fn(u64, &[u8; 32]) -> bool) -> bool {
         let mut any = false;
         for member in &mut self.members {
             let next = member.next_key.take_if(|next| was_seen(member.raft_id, &next.spki_sha256));
@@ -169,7 +169,7 @@ impl Directory {
 
 /// Makes the cluster port trust the CAs in the member directory.
 /// Does nothing if the directory has no CAs, or does not contain this node (Raft id `own`).
-pub fn trust_directory_cas(tls: &ClusterTls, directory: &Directory, own: u64) {
+pub(crate) fn trust_directory_cas(tls: &ClusterTls, directory: &Directory, own: u64) {
     if let Some(trusted) = directory.trusted_cas(own)
         && let Err(error) = tls.set_trusted_cas(&trusted)
     {

@@ -53,11 +53,11 @@ pub enum ProbeResult {
 /// Unseals other members from an unsealed node by sending them the root key.
 pub struct RemoteUnseal {
     /// Read-only view of the cluster.
-    pub view: ClusterView,
+    pub(crate) view: ClusterView,
     /// Connections to the other nodes.
-    pub pool: Arc<Pool>,
+    pub(crate) pool: Arc<Pool>,
     /// Knows which nodes run twice.
-    pub connections: Arc<Connections>,
+    pub(crate) connections: Arc<Connections>,
 }
 
 impl RemoteUnseal {

@@ -22,7 +22,7 @@ pub struct KeyHashes {
 
 /// The end of a connection that sends a proof.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum End {
+pub(crate) enum End {
     /// The node that connected.
     Client,
     /// The node that accepted the connection.
@@ -31,7 +31,7 @@ pub enum End {
 
 /// Computes the proof that one end of a connection sends; `None` while this node is sealed.
 /// `exporter` is the secret of the TLS connection.
-pub fn proof(
+pub(crate) fn proof(
     application: &dyn Application,
     sender: End,
     exporter: &[u8; 32],
@@ -53,7 +53,7 @@ pub fn proof(
 }
 
 /// Returns whether `got` is the proof of the end `sender`. Compares in constant time.
-pub fn verify(
+pub(crate) fn verify(
     application: &dyn Application,
     sender: End,
     exporter: &[u8; 32],

@@ -77,7 +77,7 @@ pub fn encrypt(receiver: &[u8], key_hashes: &KeyHashes, secret: &[u8]) -> Result
 
 /// X25519 keys that this node has offered on a connection, each for one encrypted message.
 #[derive(Default)]
-pub struct OfferedKeys(Mutex<VecDeque<(EphemeralPrivateKey, PublicKey)>>);
+pub(crate) struct OfferedKeys(Mutex<VecDeque<(EphemeralPrivateKey, PublicKey)>>);
 
 impl OfferedKeys {
     /// Generates an X25519 key pair, keeps its private key for one message, returns the public key.
@@ -85,7 +85,7 @@ impl OfferedKeys {
     ///
     /// # Errors
     /// When the generator of the operating system fails.
-    pub fn offer(&self) -> Result<PublicKey, Unspecified> {
+    pub(crate) fn offer(&self) -> Result<PublicKey, Unspecified> {
         let (private, public) = fresh_key()?;
         let mut offered = self.0.lock();
         if offered.len() == MAX_OFFERED {
@@ -99,7 +99,11 @@ impl OfferedKeys {
     ///
     /// # Errors
     /// When the message was not encrypted to an offered key in this session.
-    pub fn decrypt(&self, key_hashes: &KeyHashes, message: &[u8]) -> Result<Zeroizing<Vec<u8>>, Unspecified> {
+    pub(crate) fn decrypt(
+        &self,
+        key_hashes: &KeyHashes,
+        message: &[u8],
+    ) -> Result<Zeroizing<Vec<u8>>, Unspecified> {
         let (receiver, rest) = message.split_first_chunk::<KEY_LEN>().ok_or(Unspecified)?;
         let (sender, ciphertext) = rest.split_first_chunk::<KEY_LEN>().ok_or(Unspecified)?;
         let private = {

@@ -49,25 +49,25 @@ pub struct ClusterTlsKeys {
 /// Rotates the TLS keys and the built-in CA of the cluster port.
 pub struct TlsKeys {
     /// Read-only view of the cluster.
-    pub view: ClusterView,
+    pub(crate) view: ClusterView,
     /// Writes the directory on the leader.
-    pub directory: Arc<DirectoryWriter>,
+    pub(crate) directory: Arc<DirectoryWriter>,
     /// Replicated state.
-    pub state: Arc<dyn EncryptedState>,
+    pub(crate) state: Arc<dyn EncryptedState>,
     /// TLS configuration of the cluster port.
-    pub tls: Arc<ClusterTls>,
+    pub(crate) tls: Arc<ClusterTls>,
     /// Outgoing connections.
-    pub pool: Arc<Pool>,
+    pub(crate) pool: Arc<Pool>,
     /// Incoming connections.
-    pub connections: Arc<Connections>,
+    pub(crate) connections: Arc<Connections>,
     /// Cluster time.
-    pub clock: Arc<ClusterClock>,
+    pub(crate) clock: Arc<ClusterClock>,
 }
 
 impl TlsKeys {
     /// Closes connections with replaced TLS keys, once a second until replication stops.
     /// Also flushes the directory to the disk. The leader drops old pins.
-    pub async fn run(self: Arc<Self>) {
+    pub(crate) async fn run(self: Arc<Self>) {
         let mut known: BTreeMap<u64, [u8; 32]> = BTreeMap::new();
         loop {
             tokio::time::sleep(INTERVAL).await;

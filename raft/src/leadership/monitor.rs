@@ -46,11 +46,11 @@ const INTERVAL: Duration = Duration::from_millis(25);
 
 /// Raft id of the last leader whose message this node accepted, and the time of that message.
 #[derive(Default)]
-pub struct LeaderContact(Mutex<Option<(u64, Instant)>>);
+pub(crate) struct LeaderContact(Mutex<Option<(u64, Instant)>>);
 
 impl LeaderContact {
     /// Records that this node has just accepted a message of the leader with this Raft id.
-    pub fn record(&self, leader: u64) {
+    pub(crate) fn record(&self, leader: u64) {
         *self.0.lock() = Some((leader, Instant::now()));
     }
 
@@ -61,7 +61,7 @@ impl LeaderContact {
 }
 
 /// Publishes the current leader and controls whether this node may be a candidate or the leader.
-pub struct LeadershipMonitor {
+pub(crate) struct LeadershipMonitor {
     /// Read-only view of the cluster.
     pub view: ClusterView,
     /// The log, whose failure stops this node.
@@ -89,7 +89,7 @@ pub struct LeadershipMonitor {
 impl LeadershipMonitor {
     /// Publishes leader changes until replication stops. Takes no part in elections for `pause`.
     /// The restart made this node forget the lease that it had granted.
-    pub async fn run(self, pause: Duration) {
+    pub(crate) async fn run(self, pause: Duration) {
         let started = Instant::now();
         let mut metrics = self.view.raft.server_metrics();
         let mut applied = self.view.raft.watch_apply_progress();

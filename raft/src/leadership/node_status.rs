@@ -16,7 +16,7 @@ use crate::{application::Application, consensus::DiskShortage, transport::frame}
 
 /// Time for which a leader with an almost full disk still accepts writes.
 /// It transfers leadership meanwhile.
-pub const LOW_DISK_TRANSFER_TIME: Duration = Duration::from_secs(1);
+pub(crate) const LOW_DISK_TRANSFER_TIME: Duration = Duration::from_secs(1);
 /// Time for which a leader that stepped down leaves elections to the other voters.
 const STEP_DOWN_ELECTION_PAUSE: Duration = Duration::from_secs(10);
 /// Time for which a preferred leader that stepped down is not preferred.
@@ -50,7 +50,7 @@ pub struct NodeStatus {
 
 impl NodeStatus {
     /// Encodes the status as the flags of a frame.
-    pub fn to_flags(self) -> u16 {
+    pub(crate) fn to_flags(self) -> u16 {
         let flag = |set: bool, flag: u16| if set { flag } else { 0 };
         flag(self.sealed, frame::FLAG_SEALED)
             | flag(self.leads, frame::FLAG_LEADS)
@@ -65,7 +65,7 @@ impl NodeStatus {
     }
 
     /// Decodes the status from the flags of a frame.
-    pub fn from_flags(flags: u16) -> Self {
+    pub(crate) fn from_flags(flags: u16) -> Self {
         let set = |flag: u16| flags & flag != 0;
         Self {
             sealed: set(frame::FLAG_SEALED),
@@ -83,7 +83,7 @@ impl NodeStatus {
 
     /// Returns how unsuitable the node is as the leader; 0 is best.
     /// A leader transfers leadership to a voter with a lower penalty.
-    pub fn leader_penalty(self) -> u8 {
+    pub(crate) fn leader_penalty(self) -> u8 {
         u8::from(self.disk_low)
             + 2 * u8::from(self.disk_full)
             + 4 * u8::from(self.disk_slow)
@@ -92,7 +92,7 @@ impl NodeStatus {
 
     /// Returns whether the node becomes a candidate after a normal election timeout.
     /// Otherwise it lets the others go first.
-    pub fn campaigns_on_timeout(self) -> bool {
+    pub(crate) fn campaigns_on_timeout(self) -> bool {
         !(self.sealed || self.disk_slow || self.disk_full)
     }
 }
@@ -120,17 +120,17 @@ impl LocalStatus {
     }
 
     /// Keeps this node out of elections for ten seconds, after it gave up leadership.
-    pub fn pause_elections(&self) {
+    pub(crate) fn pause_elections(&self) {
         *self.stepped_down.lock() = Some(Instant::now());
     }
 
     /// Lets this node take part in elections again, because no other node took over leadership.
-    pub fn resume_elections(&self) {
+    pub(crate) fn resume_elections(&self) {
         *self.stepped_down.lock() = None;
     }
 
     /// Returns whether this node leaves elections to the others, because it stepped down recently.
-    pub fn defers_elections(&self) -> bool {
+    pub(crate) fn defers_elections(&self) -> bool {
         self.stepped_down_within(STEP_DOWN_ELECTION_PAUSE)
     }
 
@@ -171,14 +171,14 @@ impl LocalStatus {
     }
 
     /// Records whether this node is the leader and serves requests.
-    pub fn set_leads(&self, leads: bool) {
+    pub(crate) fn set_leads(&self, leads: bool) {
         self.leads.store(leads, Ordering::Relaxed);
     }
 }
 
 /// Status and free disk space of a voter, as the leader knows them.
 #[derive(Debug, Clone)]
-pub struct VoterDisk {
+pub(crate) struct VoterDisk {
     /// Configured name of the node.
     pub node_id: String,
     /// Last status; `None` without recent contact.
@@ -192,7 +192,7 @@ pub struct VoterDisk {
 /// Writes that store data need a majority of disks with space. Otherwise the cluster would stop
 /// once the almost full disks are full. Deletes need a majority that still accepts log entries.
 /// `own_low_for` is the time since the leader's own disk is almost full.
-pub fn disk_shortage(
+pub(crate) fn disk_shortage(
     own: &VoterDisk,
     others: &[VoterDisk],
     own_low_for: Option<Duration>,

@@ -35,11 +35,11 @@ type Waiter = oneshot::Sender<Result<ReadBarrier, ReadError>>;
 
 /// Index of the last applied entry that changed access rules: a token, a policy or a mount.
 #[derive(Debug, Default)]
-pub struct AccessChanges(AtomicU64);
+pub(crate) struct AccessChanges(AtomicU64);
 
 impl AccessChanges {
     /// Records the index of an entry that changed access rules, or may have changed them.
-    pub fn record(&self, index: u64) {
+    pub(crate) fn record(&self, index: u64) {
         self.0.fetch_max(index, Ordering::AcqRel);
     }
 
@@ -49,7 +49,7 @@ impl AccessChanges {
 }
 
 /// Dependencies of [`ReadIndex`].
-pub struct ReadContext {
+pub(crate) struct ReadContext {
     /// Read-only view of the cluster.
     pub view: ClusterView,
     /// Connections to the leader.
@@ -72,7 +72,7 @@ pub struct ReadContext {
 
 /// Confirms linearizable reads on any node (Raft dissertation, section 6.4).
 #[derive(Clone)]
-pub struct ReadIndex {
+pub(crate) struct ReadIndex {
     context: Arc<ReadContext>,
     exchange: Arc<Exchange>,
     /// Separate, so that stale reads do not wait for linearizable ones.
@@ -89,7 +89,7 @@ struct Exchange {
 
 impl ReadIndex {
     /// Creates the handler of linearizable reads of a node.
-    pub fn new(context: ReadContext) -> Self {
+    pub(crate) fn new(context: ReadContext) -> Self {
         Self { context: Arc::new(context), exchange: Arc::default(), stale_exchange: Arc::default() }
     }
 
@@ -99,7 +99,7 @@ impl ReadIndex {
 
     /// Waits until all acknowledged writes are applied here; if `stale`, only access rule changes.
     /// Writes that are acknowledged after the call do not count.
-    pub async fn barrier(&self, stale: bool) -> Result<ReadBarrier, ReadError> {
+    pub(crate) async fn barrier(&self, stale: bool) -> Result<ReadBarrier, ReadError> {
         if self.context.view.local_status.is_sealed() {
             return Err(ReadError::Sealed);
         }
@@ -136,14 +136,14 @@ impl ReadIndex {
 
     /// Returns `false` if this node confirmed the barrier as the leader and may have been replaced.
     /// The result of the read must not be used then.
-    pub fn confirm(&self, barrier: &ReadBarrier) -> bool {
+    pub(crate) fn confirm(&self, barrier: &ReadBarrier) -> bool {
         barrier.own_term == 0 || self.context.still_leads(barrier)
     }
 
     /// Answers the ReadIndex request of a standby, on the leader.
     /// The answer is `index[8] cluster_time_ms[8] last access change[8]`. The access change is read
     /// last, so it includes all changes up to the index.
-    pub async fn answer(&self) -> Result<Bytes, ReadError> {
+    pub(crate) async fn answer(&self) -> Result<Bytes, ReadError> {
         let barrier = self.context.leader_barrier().await?;
         let mut out = BytesMut::with_capacity(24);
         out.put_u64(barrier.applied_index);

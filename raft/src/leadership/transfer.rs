@@ -45,7 +45,7 @@ pub struct LeadershipTransfers {
 
 impl LeadershipTransfers {
     /// Creates the leadership transfers of a node.
-    pub fn new(view: ClusterView, directory: Arc<DirectoryWriter>) -> Self {
+    pub(crate) fn new(view: ClusterView, directory: Arc<DirectoryWriter>) -> Self {
         Self { view, directory, requested_term: AtomicU64::new(0) }
     }
 
@@ -53,14 +53,14 @@ impl LeadershipTransfers {
     ///
     /// # Errors
     /// [`openraft::errors::Fatal`] when openraft has stopped.
-    pub async fn request(&self, target: u64) -> Result<(), openraft::errors::Fatal<TypeConfig>> {
+    pub(crate) async fn request(&self, target: u64) -> Result<(), openraft::errors::Fatal<TypeConfig>> {
         let Ok(leader) = self.view.raft.as_leader() else { return Ok(()) };
         self.requested_term.store(leader.term(), Ordering::SeqCst);
         self.view.raft.trigger().transfer_leader(target).await
     }
 
     /// Returns whether this node has requested a leadership transfer in this Raft term.
-    pub fn requested_in(&self, term: u64) -> bool {
+    pub(crate) fn requested_in(&self, term: u64) -> bool {
         self.requested_term.load(Ordering::SeqCst) == term
     }
 

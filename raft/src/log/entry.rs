@@ -30,9 +30,9 @@ const MEMBERSHIP_FORMAT: u8 = 2;
 const BODY_TXN: u8 = 1;
 const BODY_CHECKPOINT: u8 = 2;
 /// Length of the authentication tag of a log entry, in bytes.
-pub const TAG_LEN: usize = 32;
+pub(crate) const TAG_LEN: usize = 32;
 /// Size of an encoded command without its body, in bytes.
-pub const COMMAND_OVERHEAD: usize = 1 + 1 + 16 + 8 * 4 + 4 + 1 + TAG_LEN;
+pub(crate) const COMMAND_OVERHEAD: usize = 1 + 1 + 16 + 8 * 4 + 4 + 1 + TAG_LEN;
 
 /// Header of a command in the Raft log. It makes a replayed command ineffective.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -82,14 +82,14 @@ pub enum Payload {
 
 /// The encoded body of a command.
 /// It is encoded before the command gets its sequence number.
-pub struct EncodedBody {
+pub(crate) struct EncodedBody {
     kind: u8,
     bytes: Bytes,
 }
 
 impl EncodedBody {
     /// Encodes the body of a command.
-    pub fn new(body: &Body) -> Self {
+    pub(crate) fn new(body: &Body) -> Self {
         let mut out = BytesMut::with_capacity(body_capacity(body));
         let kind = match body {
             Body::Txn(txn) => {
@@ -112,13 +112,13 @@ impl EncodedBody {
     }
 
     /// Returns the size of the log entry that has this body, in bytes.
-    pub fn entry_len(&self) -> usize {
+    pub(crate) fn entry_len(&self) -> usize {
         self.bytes.len() + COMMAND_OVERHEAD
     }
 }
 
 /// Encodes a command as a log entry. `sign` computes the tag over all bytes before it.
-pub fn encode_command<E>(
+pub(crate) fn encode_command<E>(
     header: &Header,
     body: &EncodedBody,
     sign: impl FnOnce(&[u8]) -> Result<[u8; TAG_LEN], E>,
@@ -145,7 +145,7 @@ pub fn encode_blank() -> Bytes {
 }
 
 /// Encodes a change of Raft's membership as a log entry.
-pub fn encode_membership(membership: &RaftMembership) -> Bytes {
+pub(crate) fn encode_membership(membership: &RaftMembership) -> Bytes {
     let mut out = BytesMut::new();
     out.put_u8(KIND_MEMBERSHIP);
     out.put_u8(MEMBERSHIP_FORMAT);

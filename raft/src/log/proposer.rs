@@ -26,11 +26,11 @@ use crate::{
 };
 
 /// Maximum number of proposed log entries that are not applied yet.
-pub const MAX_IN_FLIGHT: usize = 512;
+pub(crate) const MAX_IN_FLIGHT: usize = 512;
 /// Maximum number of records that one transaction may write.
-pub const MAX_RECORDS: usize = 256;
+pub(crate) const MAX_RECORDS: usize = 256;
 /// Maximum size of all proposed log entries that are not applied yet, in bytes.
-pub const MAX_BYTES_IN_FLIGHT: usize = 16 << 20;
+pub(crate) const MAX_BYTES_IN_FLIGHT: usize = 16 << 20;
 /// Time for which a proposal waits at a new leader.
 /// openraft rejects proposals until a majority has acknowledged the leader.
 const NEW_LEADER_WAIT: Duration = Duration::from_millis(500);
@@ -69,7 +69,7 @@ type SignResult = Arc<OnceLock<Result<Arc<Option<OwnedSemaphorePermit>>, Propose
 
 /// Proposes log entries on the leader and waits until they are applied.
 #[derive(Clone)]
-pub struct Proposer {
+pub(crate) struct Proposer {
     queue: mpsc::Sender<Job>,
     count: Arc<Semaphore>,
     bytes: Arc<Semaphore>,
@@ -77,7 +77,7 @@ pub struct Proposer {
 }
 
 /// Signs log entries with the vault's log key and passes them to openraft.
-pub struct EntrySigner {
+pub(crate) struct EntrySigner {
     /// openraft's handle.
     pub raft: Raft,
     /// The vault, which holds the keys.
@@ -90,7 +90,7 @@ pub struct EntrySigner {
 
 impl Proposer {
     /// Starts the task that signs and appends proposals, on the current runtime.
-    pub fn start(signer: EntrySigner, max_entry_size: usize) -> Self {
+    pub(crate) fn start(signer: EntrySigner, max_entry_size: usize) -> Self {
         let (queue, jobs) = mpsc::channel(MAX_IN_FLIGHT);
         tokio::spawn(run(signer, jobs));
         Self {
@@ -102,7 +102,7 @@ impl Proposer {
     }
 
     /// Proposes a transaction and waits until this node has applied it.
-    pub async fn propose(&self, txn: Txn) -> Result<ProposeOutcome, ProposeError> {
+    pub(crate) async fn propose(&self, txn: Txn) -> Result<ProposeOutcome, ProposeError> {
         if txn.writes.len() > MAX_RECORDS {
             return Err(ProposeError::TooManyOperations { operations: txn.writes.len(), max: MAX_RECORDS });
         }
@@ -129,7 +129,7 @@ impl Proposer {
     }
 
     /// Proposes a transaction or a checkpoint and waits until this node has applied it.
-    pub async fn submit(&self, body: &Body) -> Result<Outcome, ProposeError> {
+    pub(crate) async fn submit(&self, body: &Body) -> Result<Outcome, ProposeError> {
         let body = Arc::new(EncodedBody::new(body));
         let bytes = body.entry_len();
         if bytes > self.max_entry_size {

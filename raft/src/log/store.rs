@@ -34,13 +34,13 @@ const REQUEST_BYTES: usize = 1 << 20;
 
 /// The Raft log on disk, behind openraft's log storage traits.
 #[derive(Clone)]
-pub struct LogStore {
+pub(crate) struct LogStore {
     log: Arc<dyn RaftLog>,
 }
 
 impl LogStore {
     /// Wraps the Raft log of the storage crate for openraft.
-    pub fn new(log: Arc<dyn RaftLog>) -> Self {
+    pub(crate) fn new(log: Arc<dyn RaftLog>) -> Self {
         Self { log }
     }
 
@@ -85,7 +85,7 @@ fn callback(f: impl FnOnce(Result<(), StorageError>) + Send + 'static) -> Done {
 }
 
 /// Encodes an entry of openraft for the log on disk and for other nodes.
-pub fn payload_of(entry: &RaftEntry) -> Bytes {
+pub(crate) fn payload_of(entry: &RaftEntry) -> Bytes {
     match &entry.payload {
         EntryPayload::Blank => entry::encode_blank(),
         EntryPayload::Normal(proposal) => proposal.0.clone(),
@@ -97,7 +97,7 @@ pub fn payload_of(entry: &RaftEntry) -> Bytes {
 ///
 /// # Errors
 /// `InvalidData` if the entry is invalid or of an unknown format.
-pub fn entry_of(log_id: RaftLogId, payload: &Bytes) -> io::Result<RaftEntry> {
+pub(crate) fn entry_of(log_id: RaftLogId, payload: &Bytes) -> io::Result<RaftEntry> {
     let payload = if entry::is_command(payload) {
         EntryPayload::Normal(Proposal(payload.clone()))
     } else {

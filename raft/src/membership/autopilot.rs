@@ -25,7 +25,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// forth.
 const PREFERENCE_DELAY: Duration = Duration::from_secs(30);
 /// Minimum feature level of the cluster at which the autopilot configuration can be changed.
-pub const CONFIG_LEVEL: u32 = 2;
+pub(crate) const CONFIG_LEVEL: u32 = 2;
 
 /// Health of one cluster member, as the leader measures it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -140,7 +140,7 @@ pub struct Autopilot {
 
 impl Autopilot {
     /// Creates the autopilot of a node. [`run`](Self::run) starts it.
-    pub fn new(
+    pub(crate) fn new(
         view: ClusterView,
         directory: Arc<DirectoryWriter>,
         members: Arc<Members>,
@@ -150,7 +150,7 @@ impl Autopilot {
     }
 
     /// Checks all members once a second, while this node leads, until replication stops.
-    pub async fn run(self: Arc<Self>) {
+    pub(crate) async fn run(self: Arc<Self>) {
         loop {
             tokio::time::sleep(INTERVAL).await;
             let is_active = self.view.is_unsealed_leader();

@@ -50,7 +50,7 @@ pub struct Members {
 
 impl Members {
     /// Creates the member management of a node.
-    pub fn new(view: ClusterView, directory: Arc<DirectoryWriter>) -> Self {
+    pub(crate) fn new(view: ClusterView, directory: Arc<DirectoryWriter>) -> Self {
         Self { view, directory }
     }
 
@@ -129,7 +129,7 @@ impl Members {
     ///
     /// A voter loses its vote first. The other nodes refuse a removed member, but the change of
     /// voters may need its answer.
-    pub async fn remove_raft_id(&self, raft_id: u64) -> Result<bool, MembershipError> {
+    pub(crate) async fn remove_raft_id(&self, raft_id: u64) -> Result<bool, MembershipError> {
         let votes = || self.view.raft.voter_ids().any(|id| id == raft_id);
         let shall_vote = self.view.directory.current().member(raft_id).is_some_and(|member| member.voter);
         if votes() || shall_vote {

@@ -19,17 +19,17 @@ use crate::{
 };
 
 /// Name of the state record that holds the member directory.
-pub const DIRECTORY_RECORD: &str = "directory";
+pub(crate) const DIRECTORY_RECORD: &str = "directory";
 const FORMAT: u8 = 4;
 /// Maximum number of removed members that are remembered.
 /// Forgetting older ones is safe: a Raft id is random and never reused.
 const MAX_TOMBSTONES: usize = 4096;
 /// Time without contact after which a new node may join under the node id of a member.
-pub const REPLACEABLE_AFTER: Duration = Duration::from_secs(10);
+pub(crate) const REPLACEABLE_AFTER: Duration = Duration::from_secs(10);
 /// Minimum of `dead_server_last_contact_threshold`, in milliseconds.
 const MIN_DEAD_MS: u64 = 60_000;
 /// Lowest permitted `min_quorum` of autopilot if it removes dead members.
-pub const MIN_QUORUM: u64 = 3;
+pub(crate) const MIN_QUORUM: u64 = 3;
 
 /// A cluster member in the member directory: ids, addresses, TLS keys, vote.
 #[derive(Debug, Clone, PartialEq, Eq, bincode::Encode, bincode::Decode)]
@@ -330,7 +330,7 @@ impl Directory {
     ///
     /// # Errors
     /// [`MembershipError::LevelTooLow`], which names the members to upgrade.
-    pub fn require_feature_level(&self, needed: u32) -> Result<(), MembershipError> {
+    pub(crate) fn require_feature_level(&self, needed: u32) -> Result<(), MembershipError> {
         if self.feature_level >= needed {
             return Ok(());
         }
@@ -350,13 +350,13 @@ impl Directory {
     }
 
     /// Returns the node id of the member with this Raft id, or else the Raft id in hexadecimal.
-    pub fn node_id_of(&self, raft_id: u64) -> String {
+    pub(crate) fn node_id_of(&self, raft_id: u64) -> String {
         let member = self.member(raft_id);
         member.map_or_else(|| format!("{raft_id:016x}"), |member| member.node_id.clone())
     }
 
     /// Returns whether the member with this Raft id was removed from the cluster.
-    pub fn is_tombstoned(&self, raft_id: u64) -> bool {
+    pub(crate) fn is_tombstoned(&self, raft_id: u64) -> bool {
         self.tombstones.contains(&raft_id)
     }
 
@@ -410,16 +410,16 @@ impl Directory {
 
 /// The newest member directory of the cluster, decoded and shared by all tasks of a node.
 #[derive(Default)]
-pub struct DirectoryCache(RwLock<Arc<Directory>>);
+pub(crate) struct DirectoryCache(RwLock<Arc<Directory>>);
 
 impl DirectoryCache {
     /// Returns the newest member directory.
-    pub fn current(&self) -> Arc<Directory> {
+    pub(crate) fn current(&self) -> Arc<Directory> {
         self.0.read().clone()
     }
 
     /// Replaces the member directory, without checking that the new one is newer.
-    pub fn set(&self, directory: Directory) {
+    pub(crate) fn set(&self, directory: Directory) {
         *self.0.write() = Arc::new(directory);
     }
 }

@@ -14,7 +14,7 @@ use crate::{
 };
 
 /// Changes the replicated member directory, one change at a time. Leader only.
-pub struct DirectoryWriter {
+pub(crate) struct DirectoryWriter {
     view: ClusterView,
     state: Arc<dyn EncryptedState>,
     application: Arc<dyn Application>,
@@ -24,7 +24,7 @@ pub struct DirectoryWriter {
 
 impl DirectoryWriter {
     /// Creates the writer of the member directory.
-    pub fn new(
+    pub(crate) fn new(
         view: ClusterView,
         state: Arc<dyn EncryptedState>,
         application: Arc<dyn Application>,
@@ -34,7 +34,7 @@ impl DirectoryWriter {
     }
 
     /// Blocks changes of the member directory by this node until the guard is dropped.
-    pub async fn lock(&self) -> MutexGuard<'_, ()> {
+    pub(crate) async fn lock(&self) -> MutexGuard<'_, ()> {
         self.lock.lock().await
     }
 
@@ -42,7 +42,7 @@ impl DirectoryWriter {
     ///
     /// Returns the new directory. `change` runs again if another transaction wrote the directory
     /// first.
-    pub async fn change(
+    pub(crate) async fn change(
         &self,
         change: impl FnMut(&mut Directory) -> Result<bool, MembershipError>,
     ) -> Result<Directory, MembershipError> {
@@ -50,7 +50,7 @@ impl DirectoryWriter {
     }
 
     /// Changes the member directory and writes other records in the same Raft transaction.
-    pub async fn change_with(
+    pub(crate) async fn change_with(
         &self,
         writes: Vec<Write>,
         mut change: impl FnMut(&mut Directory) -> Result<bool, MembershipError>,

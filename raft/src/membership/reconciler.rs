@@ -102,14 +102,14 @@ fn awaits_successor(directory: &Directory, present: &Present, old: u64, promoted
 }
 
 /// Background task of the leader that changes Raft's membership until it matches the directory.
-pub struct MembershipReconciler {
+pub(crate) struct MembershipReconciler {
     /// Read-only view of the cluster.
     pub view: ClusterView,
 }
 
 impl MembershipReconciler {
     /// Checks the membership every 50 ms until replication stops.
-    pub async fn run(self) {
+    pub(crate) async fn run(self) {
         let mut ready_since: BTreeMap<u64, Instant> = BTreeMap::new();
         loop {
             tokio::time::sleep(INTERVAL).await;

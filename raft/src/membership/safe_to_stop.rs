@@ -269,7 +269,7 @@ async fn refresh_status(view: &ClusterView) {
 }
 
 /// Explains for each other voter why it cannot become the leader.
-pub fn why_no_transfer_target(view: &ClusterView) -> String {
+pub(crate) fn why_no_transfer_target(view: &ClusterView) -> String {
     let others = other_voters(view, view.local_node.raft_id);
     if others.is_empty() {
         return "there is no other voter".to_owned();

@@ -94,20 +94,20 @@ fn wrong_clocks(own: &str, clocks_ms: &BTreeMap<String, u64>) -> Vec<(String, u6
 /// Finds problems of the cluster members and logs them as warnings for the operator.
 pub struct MemberWarnings {
     /// Read-only view of the cluster.
-    pub view: ClusterView,
+    pub(crate) view: ClusterView,
     /// Knows why members refuse this node.
-    pub pool: Arc<Pool>,
+    pub(crate) pool: Arc<Pool>,
     /// Cluster time.
-    pub clock: Arc<ClusterClock>,
+    pub(crate) clock: Arc<ClusterClock>,
     /// Knows which members lag behind.
-    pub autopilot: Arc<Autopilot>,
+    pub(crate) autopilot: Arc<Autopilot>,
     /// Stops serving when this node was removed.
-    pub application: Arc<dyn Application>,
+    pub(crate) application: Arc<dyn Application>,
 }
 
 impl MemberWarnings {
     /// Logs each warning when it begins and ends, until the cluster has removed this node.
-    pub async fn run(self: Arc<Self>) {
+    pub(crate) async fn run(self: Arc<Self>) {
         let mut logged = BTreeMap::new();
         loop {
             tokio::time::sleep(LOG_INTERVAL).await;

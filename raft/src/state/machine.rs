@@ -45,7 +45,7 @@ const MAX_BATCH: usize = 512;
 const PUBLISH_ENTRIES: usize = 16;
 
 /// Content of an openraft snapshot: flushed state, a file to send, or received data.
-pub enum SnapshotData {
+pub(crate) enum SnapshotData {
     /// The state is flushed up to the index of the snapshot. That is enough to purge the log.
     Flushed,
     /// A snapshot that is being written to a local file, to be sent to followers.
@@ -56,7 +56,7 @@ pub enum SnapshotData {
 
 /// Cluster id and recovery epoch. Log entries with other values are ignored.
 #[derive(Debug, Clone, Copy)]
-pub struct ClusterEpoch {
+pub(crate) struct ClusterEpoch {
     /// Id of the cluster.
     pub cluster_id: [u8; 16],
     /// Epoch of the cluster.
@@ -71,7 +71,7 @@ impl ClusterEpoch {
 }
 
 /// openraft's state machine: applies committed log entries to the encrypted state.
-pub struct StateMachine {
+pub(crate) struct StateMachine {
     state: Arc<dyn EncryptedState>,
     log: Arc<dyn RaftLog>,
     jobs: std_mpsc::Sender<Job>,
@@ -82,7 +82,7 @@ pub struct StateMachine {
 }
 
 /// Dependencies of [`StateMachine`].
-pub struct StateMachineParts {
+pub(crate) struct StateMachineParts {
     /// The replicated state.
     pub state: Arc<dyn EncryptedState>,
     /// The log, whose purged index limits which snapshots can be used.
@@ -106,7 +106,7 @@ pub struct StateMachineParts {
 }
 
 /// Handle of openraft with this crate's state machine.
-pub type Raft = openraft::Raft<TypeConfig, StateMachine>;
+pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachine>;
 
 type Responder = Option<ApplyResponder<TypeConfig>>;
 
@@ -117,7 +117,7 @@ struct Job {
 
 impl StateMachine {
     /// Starts the thread that applies log entries.
-    pub fn start(parts: StateMachineParts) -> io::Result<Self> {
+    pub(crate) fn start(parts: StateMachineParts) -> io::Result<Self> {
         let StateMachineParts {
             state,
             log,
@@ -184,7 +184,7 @@ fn stored_membership(id: &LogId, payload: &Bytes) -> io::Result<StoredMembership
 }
 
 /// Converts the metadata of a snapshot from the storage crate's type to openraft's.
-pub fn snapshot_meta(meta: &Applied) -> io::Result<SnapshotMeta> {
+pub(crate) fn snapshot_meta(meta: &Applied) -> io::Result<SnapshotMeta> {
     Ok(SnapshotMeta {
         last_log_id: meta.log_id.as_ref().map(from_storage),
         last_membership: match &meta.membership {
@@ -196,22 +196,22 @@ pub fn snapshot_meta(meta: &Applied) -> io::Result<SnapshotMeta> {
 
 /// Switch that stops applying log entries until a restart, after a failure. It keeps the reason.
 #[derive(Default)]
-pub struct Fence(parking_lot::Mutex<Option<String>>);
+pub(crate) struct Fence(parking_lot::Mutex<Option<String>>);
 
 impl Fence {
     /// Stops applying log entries until the process is restarted. The first reason is kept.
-    pub fn set(&self, reason: &str) {
+    pub(crate) fn set(&self, reason: &str) {
         self.0.lock().get_or_insert_with(|| reason.to_owned());
     }
 
     /// Returns why log entries are no longer applied. `None` if they are.
-    pub fn reason(&self) -> Option<String> {
+    pub(crate) fn reason(&self) -> Option<String> {
         self.0.lock().clone()
     }
 }
 
 /// Formats the error message for a disk failure of the log or the state (`what`).
-pub fn storage_failure(what: &str, why: &str) -> String {
+pub(crate) fn storage_failure(what: &str, why: &str) -> String {
     format!(
         "the {what} on this node's disk has failed: {why}; repair or replace the disk and start this node again, or rebuild the node from its peers"
     )
@@ -405,7 +405,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 }
 
 /// openraft's snapshot builder. It only flushes the state to disk, so that the log can be purged.
-pub struct SnapshotBuilder {
+pub(crate) struct SnapshotBuilder {
     state: Arc<dyn EncryptedState>,
 }
 

@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// Updates member directory, trusted CAs and the vault's caches after each applied log entry.
-pub struct StateObserver {
+pub(crate) struct StateObserver {
     /// Stops the state machine after a failure.
     pub fence: Arc<Fence>,
     /// The observed state. A weak reference, because the state owns its observer.
@@ -91,7 +91,7 @@ impl Observer for StateObserver {
 
 /// Reads the member directory from the local state; `None` if it is missing or invalid.
 /// After an invalid or edited directory the vault stops serving.
-pub fn read_directory(
+pub(crate) fn read_directory(
     state: &dyn EncryptedState,
     application: &dyn Application,
     cluster_epoch: ClusterEpoch,

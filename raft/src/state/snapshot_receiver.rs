@@ -27,7 +27,7 @@ struct Incoming {
 }
 
 /// Receives a snapshot of the state from the leader and installs it. One at a time.
-pub struct SnapshotReceiver {
+pub(crate) struct SnapshotReceiver {
     raft: Raft,
     state: Arc<dyn EncryptedState>,
     incoming: Mutex<Option<Incoming>>,
@@ -35,7 +35,7 @@ pub struct SnapshotReceiver {
 
 impl SnapshotReceiver {
     /// Creates the snapshot receiver of a node.
-    pub fn new(raft: Raft, state: Arc<dyn EncryptedState>) -> Self {
+    pub(crate) fn new(raft: Raft, state: Arc<dyn EncryptedState>) -> Self {
         Self { raft, state, incoming: Mutex::default() }
     }
 
@@ -44,7 +44,7 @@ impl SnapshotReceiver {
     ///
     /// # Errors
     /// A text when another snapshot is being received or the state cannot take this one.
-    pub async fn begin(&self, sender: u64, message: Bytes) -> Result<u64, String> {
+    pub(crate) async fn begin(&self, sender: u64, message: Bytes) -> Result<u64, String> {
         let (vote, manifest) = wire::decode_snapshot_begin(message).map_err(|e| e.to_string())?;
         let manifest = Manifest::from_bytes(&manifest).map_err(|e| e.to_string())?;
         let mut incoming = self.incoming.lock().await;
@@ -74,7 +74,7 @@ impl SnapshotReceiver {
     ///
     /// # Errors
     /// A text when the part is invalid, which abandons the snapshot.
-    pub async fn part(&self, sender: u64, message: Bytes) -> Result<(), String> {
+    pub(crate) async fn part(&self, sender: u64, message: Bytes) -> Result<(), String> {
         let mut incoming = self.incoming.lock().await;
         let mut current = take_from(&mut incoming, sender)?;
         let written = tokio::task::spawn_blocking(move || {
@@ -100,7 +100,7 @@ impl SnapshotReceiver {
     /// # Errors
     /// A text when the snapshot is incomplete, damaged or contradicts the committed log. openraft
     /// would panic on the latter.
-    pub async fn finish(&self, sender: u64) -> Result<RaftVote, String> {
+    pub(crate) async fn finish(&self, sender: u64) -> Result<RaftVote, String> {
         let mut incoming = take_from(&mut *self.incoming.lock().await, sender)?;
         let checked = tokio::task::spawn_blocking(move || {
             let result = incoming.installer.check();

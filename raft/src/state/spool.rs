@@ -18,7 +18,7 @@ const FRESH: Duration = Duration::from_secs(60);
 type Spooled = Option<Result<Arc<SnapshotFile>, StorageError>>;
 
 /// A snapshot of the state in a local file, from which it is sent to followers.
-pub struct Spool {
+pub(crate) struct Spool {
     /// Metadata of the snapshot.
     pub meta: Applied,
     path: PathBuf,
@@ -31,7 +31,7 @@ impl Spool {
     ///
     /// # Errors
     /// When the file could not be created.
-    pub async fn file(&self) -> Result<Arc<SnapshotFile>, StorageError> {
+    pub(crate) async fn file(&self) -> Result<Arc<SnapshotFile>, StorageError> {
         let mut file = self.file.clone();
         match file.wait_for(Option::is_some).await {
             Ok(done) => done.clone().expect("wait_for saw it"),
@@ -65,26 +65,26 @@ impl Drop for Spool {
 }
 
 /// Keeps at most one current snapshot file for followers and removes expired ones.
-pub struct Spools {
+pub(crate) struct Spools {
     dir: PathBuf,
     latest: Mutex<Option<Arc<Spool>>>,
 }
 
 impl Spools {
     /// Creates the store in `dir` and removes snapshot files of an earlier process.
-    pub fn new(dir: PathBuf) -> Self {
+    pub(crate) fn new(dir: PathBuf) -> Self {
         remove_leftovers(&dir);
         Self { dir, latest: Mutex::default() }
     }
 
     /// Returns the directory of the snapshot files.
-    pub fn dir(&self) -> &Path {
+    pub(crate) fn dir(&self) -> &Path {
         &self.dir
     }
 
     /// Returns the current snapshot if it can still be sent to a follower.
     /// It must be recent, and newer than `purged_index`, the last purged entry of the log.
-    pub fn latest(&self, purged_index: u64) -> Option<Arc<Spool>> {
+    pub(crate) fn latest(&self, purged_index: u64) -> Option<Arc<Spool>> {
         let mut latest = self.latest.lock();
         if latest.as_ref().is_some_and(|spool| spool.is_expired(purged_index)) {
             *latest = None;
@@ -93,7 +93,7 @@ impl Spools {
     }
 
     /// Removes the current snapshot file if it is too old for further followers.
-    pub fn remove_expired(&self) {
+    pub(crate) fn remove_expired(&self) {
         let mut latest = self.latest.lock();
         if latest.as_ref().is_some_and(|spool| spool.is_expired(0)) {
             *latest = None;
@@ -102,13 +102,13 @@ impl Spools {
 
     /// Returns a snapshot whose file cannot be read because of `error`.
     /// Senders get the error and retry.
-    pub fn failed(&self, meta: Applied, error: StorageError) -> Arc<Spool> {
+    pub(crate) fn failed(&self, meta: Applied, error: StorageError) -> Arc<Spool> {
         let (_, file) = watch::channel(Some(Err(error)));
         Arc::new(Spool { meta, path: PathBuf::new(), made: Instant::now(), file })
     }
 
     /// Starts to write a snapshot of the state to a file, on another thread.
-    pub fn start(&self, snapshot: StateSnapshot) -> Arc<Spool> {
+    pub(crate) fn start(&self, snapshot: StateSnapshot) -> Arc<Spool> {
         let meta = snapshot.meta().clone();
         let index = meta.log_id.as_ref().map_or(0, |id| id.index);
         let path =

@@ -91,7 +91,10 @@ impl Verification {
 /// Answers the leader's request for the digest of this node's state.
 /// The request is `index[8] scrub[1]`. The answer has 32 bytes, or none while the digest is
 /// missing. With `scrub` the node first reads its whole state.
-pub async fn answer_digest_request(state: Arc<dyn EncryptedState>, body: &[u8]) -> Result<Bytes, String> {
+pub(crate) async fn answer_digest_request(
+    state: Arc<dyn EncryptedState>,
+    body: &[u8],
+) -> Result<Bytes, String> {
     let request = body.split_first_chunk::<8>().filter(|(_, rest)| rest.len() == 1);
     let (index, scrub) =
         request.map(|(index, rest)| (u64::from_be_bytes(*index), rest[0] != 0)).ok_or("malformed request")?;
@@ -144,15 +147,15 @@ fn read_all(state: &dyn EncryptedState) -> Result<(), String> {
 /// Compares the members' states by digest, on the leader.
 pub struct Verifier {
     /// Read-only view of the cluster.
-    pub view: ClusterView,
+    pub(crate) view: ClusterView,
     /// Replicated state.
-    pub state: Arc<dyn EncryptedState>,
+    pub(crate) state: Arc<dyn EncryptedState>,
     /// Connections to the other nodes.
-    pub pool: Arc<Pool>,
+    pub(crate) pool: Arc<Pool>,
     /// Proposes checkpoints.
-    pub proposer: Proposer,
+    pub(crate) proposer: Proposer,
     /// Index of the last applied entry.
-    pub applied: watch::Receiver<u64>,
+    pub(crate) applied: watch::Receiver<u64>,
 }
 
 impl Verifier {
@@ -170,7 +173,7 @@ impl Verifier {
     }
 
     /// Compares the states periodically while there are writes, until replication stops.
-    pub async fn run(self: Arc<Self>) {
+    pub(crate) async fn run(self: Arc<Self>) {
         let (mut last_index, mut last_at) = (0, Instant::now());
         let mut last_marked = 0;
         loop {

@@ -75,7 +75,7 @@ pub enum Method {
 
 impl Method {
     /// Decodes the number of a method. Returns `None` if it is unknown.
-    pub fn from_u8(byte: u8) -> Option<Self> {
+    pub(crate) fn from_u8(byte: u8) -> Option<Self> {
         Some(match byte {
             1 => Self::Vote,
             2 => Self::PreVote,
@@ -100,7 +100,7 @@ impl Method {
     }
 
     /// Returns whether the caller must have proved that it holds the root key.
-    pub fn needs_root_key_proof(self) -> bool {
+    pub(crate) fn needs_root_key_proof(self) -> bool {
         matches!(
             self,
             Self::Forward
@@ -115,7 +115,7 @@ impl Method {
 
 /// Why a remote call on the cluster port has no answer.
 #[derive(Debug, Clone, thiserror::Error)]
-pub enum CallError {
+pub(crate) enum CallError {
     /// The call was not sent.
     #[error("not sent: {0}")]
     NotSent(String),
@@ -138,7 +138,7 @@ enum Slot {
 type Slots = Arc<Mutex<Option<HashMap<u64, Slot>>>>;
 
 /// An outgoing connection to the cluster port of another node.
-pub struct Conn {
+pub(crate) struct Conn {
     /// The peer's hello message.
     pub peer: Hello,
     /// `host:port` that was dialled. The peer may report another address.
@@ -161,7 +161,7 @@ impl Drop for Conn {
 }
 
 /// Receives the answers to the append requests of a [`StreamSender`].
-pub struct StreamReceiver {
+pub(crate) struct StreamReceiver {
     id: u64,
     slots: Slots,
     answers: mpsc::Receiver<Bytes>,
@@ -169,7 +169,7 @@ pub struct StreamReceiver {
 
 impl StreamReceiver {
     /// Waits for the next answer. Returns `None` when the stream or the connection has ended.
-    pub async fn recv(&mut self) -> Option<Bytes> {
+    pub(crate) async fn recv(&mut self) -> Option<Bytes> {
         self.answers.recv().await
     }
 }
@@ -186,7 +186,7 @@ impl Conn {
     /// Starts the reading and the writing task of a connection, after the handshake.
     /// `flags` returns the flags of each outgoing frame, and `on_flags` receives those of each
     /// incoming one.
-    pub fn start<R, W>(
+    pub(crate) fn start<R, W>(
         peer: Hello,
         key_hashes: KeyHashes,
         reader: R,
@@ -231,7 +231,7 @@ impl Conn {
     }
 
     /// Returns whether the connection has ended.
-    pub fn is_closed(&self) -> bool {
+    pub(crate) fn is_closed(&self) -> bool {
         *self.closed.borrow()
     }
 
@@ -239,7 +239,12 @@ impl Conn {
     ///
     /// # Cancel safety
     /// The peer may execute the call even if the future is dropped.
-    pub async fn call(&self, method: Method, body: &[u8], timeout: Duration) -> Result<Bytes, CallError> {
+    pub(crate) async fn call(
+        &self,
+        method: Method,
+        body: &[u8],
+        timeout: Duration,
+    ) -> Result<Bytes, CallError> {
         let payload = Bytes::from([&[method as u8], body].concat());
         let (tx, rx) = oneshot::channel();
         let id = self.slot(Slot::Call(tx)).ok_or_else(|| CallError::NotSent("connection closed".into()))?;
@@ -261,7 +266,7 @@ impl Conn {
     ///
     /// # Cancel safety
     /// As [`call`](Self::call).
-    pub async fn call_encrypted(
+    pub(crate) async fn call_encrypted(
         &self,
         method: Method,
         secret: &[u8],
@@ -274,7 +279,7 @@ impl Conn {
     }
 
     /// Opens a stream for AppendEntries requests. Returns `None` if the connection has ended.
-    pub fn open_stream(&self) -> Option<(StreamSender, StreamReceiver)> {
+    pub(crate) fn open_stream(&self) -> Option<(StreamSender, StreamReceiver)> {
         let (tx, answers) = mpsc::channel(STREAM_QUEUE);
         let id = self.slot(Slot::Stream(tx))?;
         let sender = StreamSender { ended: false, id, outgoing: self.outgoing.clone() };
@@ -289,7 +294,7 @@ impl Conn {
 }
 
 /// Sends AppendEntries requests to one peer without waiting for each answer.
-pub struct StreamSender {
+pub(crate) struct StreamSender {
     ended: bool,
     id: u64,
     outgoing: mpsc::Sender<Frame>,
@@ -305,7 +310,7 @@ impl Drop for StreamSender {
 
 impl StreamSender {
     /// Queues a request, and waits while the queue is full; `false` if the connection has ended.
-    pub async fn send(&self, payload: Bytes) -> bool {
+    pub(crate) async fn send(&self, payload: Bytes) -> bool {
         let frame = Frame { kind: Kind::Append, flags: 0, stream: self.id, payload };
         self.outgoing.send(frame).await.is_ok()
     }
@@ -318,7 +323,7 @@ impl StreamSender {
     }
 
     /// Ends the append stream and tells the peer.
-    pub async fn end(mut self) {
+    pub(crate) async fn end(mut self) {
         self.ended = true;
         let frame = Frame { kind: Kind::End, flags: 0, stream: self.id, payload: Bytes::new() };
         // If the connection has ended, so has the stream.
@@ -328,7 +333,7 @@ impl StreamSender {
 
 /// Writes queued frames to a connection until the queue is closed.
 /// Flushes whenever the queue is empty.
-pub async fn write_loop<W: AsyncWrite + Unpin>(
+pub(crate) async fn write_loop<W: AsyncWrite + Unpin>(
     writer: W,
     mut queue: mpsc::Receiver<Frame>,
     flags: impl Fn() -> u16,

@@ -10,7 +10,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 /// Version of the frame format on the cluster port.
-pub const VERSION: u8 = 1;
+pub(crate) const VERSION: u8 = 1;
 /// Length of a frame's header in bytes.
 pub(crate) const HEADER_LEN: usize = 16;
 /// Maximum payload of a frame from a peer that has not proved to hold the root key, in bytes.
@@ -22,25 +22,25 @@ pub const HELLO_LIMIT: usize = 16 << 10;
 /// A body has at most 32 MiB. The rest is for its envelope.
 pub const REQUEST_LIMIT: usize = 36 << 20;
 /// Flag in each frame: the sender is sealed.
-pub const FLAG_SEALED: u16 = 1;
+pub(crate) const FLAG_SEALED: u16 = 1;
 /// Flag in each frame: the sender is the leader and serves requests.
-pub const FLAG_LEADS: u16 = 2;
+pub(crate) const FLAG_LEADS: u16 = 2;
 /// Flag in each frame: the sender's disk is almost full.
-pub const FLAG_DISK_LOW: u16 = 4;
+pub(crate) const FLAG_DISK_LOW: u16 = 4;
 /// Flag in each frame: the sender's disk is full.
-pub const FLAG_DISK_FULL: u16 = 8;
+pub(crate) const FLAG_DISK_FULL: u16 = 8;
 /// Flag in each frame: syncs of the sender's disk hang.
-pub const FLAG_DISK_SLOW: u16 = 16;
+pub(crate) const FLAG_DISK_SLOW: u16 = 16;
 /// Flag in each frame: the sender is configured as the preferred leader.
-pub const FLAG_PREFERRED: u16 = 32;
+pub(crate) const FLAG_PREFERRED: u16 = 32;
 /// Flag in each frame: a listener certificate of the sender has expired or cannot be loaded.
-pub const FLAG_CERTIFICATE_BAD: u16 = 64;
+pub(crate) const FLAG_CERTIFICATE_BAD: u16 = 64;
 /// Flag in each frame: none of the auto-unseal seals of the sender works.
-pub const FLAG_SEALS_DOWN: u16 = 128;
+pub(crate) const FLAG_SEALS_DOWN: u16 = 128;
 /// Flag in each frame: the sender could not start again with its present configuration.
-pub const FLAG_CONFIGURATION_BAD: u16 = 256;
+pub(crate) const FLAG_CONFIGURATION_BAD: u16 = 256;
 /// Flag in each frame: the sender stores its Raft log in the database sled.
-pub const FLAG_LOG_ON_SLED: u16 = 512;
+pub(crate) const FLAG_LOG_ON_SLED: u16 = 512;
 
 /// Type of a frame on the cluster port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

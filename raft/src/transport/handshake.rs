@@ -20,7 +20,7 @@ pub enum Channel {
 
 impl Channel {
     /// Returns whether both nodes must prove on this connection that they hold the root key.
-    pub fn needs_root_key_proof(self) -> bool {
+    pub(crate) fn needs_root_key_proof(self) -> bool {
         matches!(self, Self::Requests | Self::ReadIndex)
     }
 
@@ -60,7 +60,7 @@ pub struct Hello {
 
 /// Identity and addresses of this node.
 #[derive(Debug, Clone)]
-pub struct LocalNode {
+pub(crate) struct LocalNode {
     /// Raft id.
     pub raft_id: u64,
     /// Random id of this process.
@@ -83,7 +83,7 @@ pub struct LocalNode {
 
 impl LocalNode {
     /// Creates the first message of this node on a new connection.
-    pub fn hello(&self, channel: Channel, sealed: bool) -> Hello {
+    pub(crate) fn hello(&self, channel: Channel, sealed: bool) -> Hello {
         Hello {
             feature_level: self.feature_level,
             oldest_level: OLDEST_LEVEL,

@@ -24,7 +24,7 @@ const CLONE_MEMORY: Duration = Duration::from_secs(600);
 /// Every process draws a random `boot_id`. Two live processes with the same Raft id mean that
 /// one of them runs on a copy of the other's disk.
 #[derive(Default)]
-pub struct Connections {
+pub(crate) struct Connections {
     open: Mutex<HashMap<u64, Connection>>,
     next_id: AtomicU64,
     /// Cloned Raft ids and the last time that a second process was seen.
@@ -70,18 +70,18 @@ impl Connections {
     }
 
     /// Closes all incoming connections of the node with this Raft id.
-    pub fn close(&self, raft_id: u64) {
+    pub(crate) fn close(&self, raft_id: u64) {
         self.close_where(|connection| connection.raft_id == raft_id);
     }
 
     /// Closes connections on which the peer proved before `until` that it holds the root key.
-    pub fn close_proven_before(&self, until: Instant) {
+    pub(crate) fn close_proven_before(&self, until: Instant) {
         self.close_where(|connection| connection.needs_root_key_proof && connection.opened < until);
     }
 
     /// Closes connections ten seconds after one of their two TLS keys was replaced.
     /// The peers have opened others by then. `own` is the Raft id of this node.
-    pub fn close_with_replaced_keys(&self, directory: &Directory, own: u64) {
+    pub(crate) fn close_with_replaced_keys(&self, directory: &Directory, own: u64) {
         self.close_where(|connection| {
             let is_current = directory.accepts_key(own, connection.raft_id, &connection.keys.client)
                 && directory.accepts_key(own, own, &connection.keys.server);
@@ -95,20 +95,20 @@ impl Connections {
 
     /// Returns whether a live process other than `boot_id` is connected with this Raft id.
     /// One of the two then runs on a copy of the other's data directory.
-    pub fn has_live_clone(&self, raft_id: u64, boot_id: u64) -> bool {
+    pub(crate) fn has_live_clone(&self, raft_id: u64, boot_id: u64) -> bool {
         let open = self.open.lock();
         open.values().any(|other| other.is_clone_of(raft_id, boot_id) && other.is_alive())
     }
 
     /// Returns whether a process other than `boot_id` used this Raft id in the last ten minutes.
     /// One that was refused counts, too.
-    pub fn has_clone(&self, raft_id: u64, boot_id: u64) -> bool {
+    pub(crate) fn has_clone(&self, raft_id: u64, boot_id: u64) -> bool {
         let was_seen = self.clones.lock().get(&raft_id).is_some_and(|seen| seen.elapsed() < CLONE_MEMORY);
         was_seen || self.has_live_clone(raft_id, boot_id)
     }
 
     /// Remembers that two processes use the same Raft id, because a data directory was copied.
-    pub fn record_clone(&self, raft_id: u64) {
+    pub(crate) fn record_clone(&self, raft_id: u64) {
         let mut clones = self.clones.lock();
         clones.retain(|_, seen| seen.elapsed() < CLONE_MEMORY);
         clones.insert(raft_id, Instant::now());
@@ -116,7 +116,7 @@ impl Connections {
 
     /// Registers a connection and returns its id; `None` if another live process has its Raft id.
     /// Closes the connections of an earlier process of the node.
-    pub fn add(&self, hello: &Hello, keys: KeyHashes, task: AbortHandle) -> Option<u64> {
+    pub(crate) fn add(&self, hello: &Hello, keys: KeyHashes, task: AbortHandle) -> Option<u64> {
         let mut open = self.open.lock();
         let is_clone = |other: &Connection| other.is_clone_of(hello.raft_id, hello.boot_id);
         if open.values().any(|other| is_clone(other) && other.is_alive()) {
@@ -146,7 +146,7 @@ impl Connections {
     }
 
     /// Records that a process has just sent a frame, so it is alive.
-    pub fn record_frame(&self, hello: &Hello) {
+    pub(crate) fn record_frame(&self, hello: &Hello) {
         let mut open = self.open.lock();
         for connection in open.values_mut().filter(|c| c.is_of(hello.raft_id, hello.boot_id)) {
             connection.last_heard = Instant::now();
@@ -154,7 +154,7 @@ impl Connections {
     }
 
     /// Removes the incoming connection with the id from [`add`](Self::add), after it has ended.
-    pub fn remove(&self, id: u64) {
+    pub(crate) fn remove(&self, id: u64) {
         self.open.lock().remove(&id);
     }
 }

@@ -51,7 +51,7 @@ const PART_CHUNKS: u64 = 16;
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Creates openraft's network clients, one for each peer, over the connection pool.
-pub struct NetworkFactory {
+pub(crate) struct NetworkFactory {
     /// Connections to the other nodes.
     pub pool: Arc<Pool>,
     /// Time limit for the answer to an append: twice the maximum election timeout.
@@ -65,11 +65,11 @@ pub struct NetworkFactory {
 /// A follower may have applied entries up to that index and served reads before this node has
 /// applied them. So this node waits for the index before it serves a read.
 #[derive(Debug, Default)]
-pub struct AnnouncedCommit(AtomicU64);
+pub(crate) struct AnnouncedCommit(AtomicU64);
 
 impl AnnouncedCommit {
     /// Returns the highest announced commit index, or 0 before the first announcement.
-    pub fn index(&self) -> u64 {
+    pub(crate) fn index(&self) -> u64 {
         self.0.load(Ordering::Acquire)
     }
 
@@ -102,7 +102,7 @@ impl NetworkFactory {
 }
 
 /// openraft's network client for one peer: votes, heartbeats, entries, snapshots.
-pub struct Network {
+pub(crate) struct Network {
     pool: Arc<Pool>,
     target: u64,
     heartbeat: bool,

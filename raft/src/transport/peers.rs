@@ -55,13 +55,13 @@ impl PeerStatus {
 
 /// Last reported status of all other nodes, by Raft id.
 #[derive(Default)]
-pub struct Peers {
+pub(crate) struct Peers {
     by_raft_id: RwLock<HashMap<u64, PeerStatus>>,
 }
 
 impl Peers {
     /// Records identity, addresses and TLS key of a peer after the handshake of a connection.
-    pub fn record_hello(&self, hello: &Hello, spki_sha256: [u8; 32]) {
+    pub(crate) fn record_hello(&self, hello: &Hello, spki_sha256: [u8; 32]) {
         let mut all = self.by_raft_id.write();
         let peer = all.entry(hello.raft_id).or_insert_with(|| PeerStatus {
             node_id: String::new(),
@@ -98,7 +98,7 @@ impl Peers {
 
     /// Records that a peer has proved to hold the root key. Its addresses are trusted from then on.
     /// `hello` is its hello message on the same connection.
-    pub fn record_proof(&self, hello: &Hello) {
+    pub(crate) fn record_proof(&self, hello: &Hello) {
         self.update(hello.raft_id, |peer| {
             peer.proven_addresses = Some((hello.cluster_addr.clone(), hello.api_addr.clone()));
             peer.proven_level = Some(hello.feature_level);
@@ -106,7 +106,7 @@ impl Peers {
     }
 
     /// Records the time of a frame from a peer, and the status in its flags.
-    pub fn record_frame(&self, raft_id: u64, node_status: NodeStatus) {
+    pub(crate) fn record_frame(&self, raft_id: u64, node_status: NodeStatus) {
         self.update(raft_id, |peer| {
             peer.node_status = node_status;
             peer.last_heard = Instant::now();
@@ -114,7 +114,7 @@ impl Peers {
     }
 
     /// Records the free disk space of a peer and the log index up to which its state is on disk.
-    pub fn record_disk(&self, raft_id: u64, free_bytes: u64, flushed_index: u64) {
+    pub(crate) fn record_disk(&self, raft_id: u64, free_bytes: u64, flushed_index: u64) {
         self.update(raft_id, |peer| {
             peer.free_bytes = Some(free_bytes);
             peer.flushed_index = peer.flushed_index.max(flushed_index);
@@ -122,23 +122,23 @@ impl Peers {
     }
 
     /// Records what the wall clock of a peer showed at the local time `at`.
-    pub fn record_clock(&self, raft_id: u64, wall_ms: u64, at: Instant) {
+    pub(crate) fn record_clock(&self, raft_id: u64, wall_ms: u64, at: Instant) {
         self.update(raft_id, |peer| peer.clock = Some((wall_ms, at)));
     }
 
     /// Returns whether a peer has used a TLS key, given by its hash, in a recent connection.
-    pub fn has_presented(&self, raft_id: u64, spki_sha256: &[u8; 32]) -> bool {
+    pub(crate) fn has_presented(&self, raft_id: u64, spki_sha256: &[u8; 32]) -> bool {
         let all = self.by_raft_id.read();
         all.get(&raft_id).is_some_and(|peer| peer.presented_keys.contains(spki_sha256))
     }
 
     /// Returns the SHA-256 of the public key that a peer used in its newest TLS connection.
-    pub fn presented_key(&self, raft_id: u64) -> Option<[u8; 32]> {
+    pub(crate) fn presented_key(&self, raft_id: u64) -> Option<[u8; 32]> {
         self.by_raft_id.read().get(&raft_id)?.presented_keys.last().copied()
     }
 
     /// Returns the Raft id of the peer that last reported to be the leader, within `window`.
-    pub fn reported_leader(&self, window: Duration) -> Option<u64> {
+    pub(crate) fn reported_leader(&self, window: Duration) -> Option<u64> {
         let all = self.by_raft_id.read();
         let leads = |peer: &PeerStatus| peer.node_status.leads && peer.last_heard.elapsed() <= window;
         let leading = all.iter().filter(|(_, peer)| leads(peer));
@@ -146,18 +146,18 @@ impl Peers {
     }
 
     /// Returns the last reported status of a peer. `None` if it never connected.
-    pub fn status(&self, raft_id: u64) -> Option<PeerStatus> {
+    pub(crate) fn status(&self, raft_id: u64) -> Option<PeerStatus> {
         self.by_raft_id.read().get(&raft_id).cloned()
     }
 
     /// Returns whether a peer has sent a frame within `window`.
-    pub fn heard_within(&self, raft_id: u64, window: Duration) -> bool {
+    pub(crate) fn heard_within(&self, raft_id: u64, window: Duration) -> bool {
         let all = self.by_raft_id.read();
         all.get(&raft_id).is_some_and(|peer| peer.last_heard.elapsed() <= window)
     }
 
     /// Deletes the status of a peer that was removed from the cluster.
-    pub fn forget(&self, raft_id: u64) {
+    pub(crate) fn forget(&self, raft_id: u64) {
         self.by_raft_id.write().remove(&raft_id);
     }
 }

@@ -30,7 +30,7 @@ const MAX_SILENCE: Duration = Duration::from_secs(1);
 
 /// Why this node cannot connect to another one.
 #[derive(Debug, Clone, thiserror::Error)]
-pub enum DialError {
+pub(crate) enum DialError {
     /// No address of the node is known.
     #[error("no address is known for node {0:016x}")]
     Unknown(u64),
@@ -61,7 +61,7 @@ pub enum DialError {
 type Slot = Arc<AsyncMutex<Option<Arc<Conn>>>>;
 
 /// Outgoing connections to the other nodes, one for each node and [`Channel`].
-pub struct Pool {
+pub(crate) struct Pool {
     local_node: Arc<LocalNode>,
     tls: Arc<ClusterTls>,
     directory: Arc<DirectoryCache>,
@@ -97,7 +97,7 @@ pub(crate) fn warn_of_certificate(address: &dyn std::fmt::Display, error: &std::
 
 impl Pool {
     /// Creates a pool without connections.
-    pub fn new(
+    pub(crate) fn new(
         local_node: Arc<LocalNode>,
         tls: Arc<ClusterTls>,
         directory: Arc<DirectoryCache>,
@@ -114,7 +114,7 @@ impl Pool {
     /// # Cancel safety
     /// The connection attempt continues if the future is dropped, because other callers may wait
     /// for it.
-    pub async fn get(self: &Arc<Self>, peer: u64, channel: Channel) -> Result<Arc<Conn>, DialError> {
+    pub(crate) async fn get(self: &Arc<Self>, peer: u64, channel: Channel) -> Result<Arc<Conn>, DialError> {
         let pool = self.clone();
         let dialling: JoinHandle<_> = tokio::spawn(async move { pool.get_now(peer, channel).await });
         dialling.await.unwrap_or_else(|e| Err(DialError::Unreachable(e.to_string())))
@@ -160,31 +160,31 @@ impl Pool {
     }
 
     /// Closes all connections to a peer.
-    pub fn close(&self, peer: u64) {
+    pub(crate) fn close(&self, peer: u64) {
         self.slots.lock().retain(|(id, _), _| *id != peer);
     }
 
     /// Closes the connections on which the root key was proved, for example after a seal.
-    pub fn close_root_key_channels(&self) {
+    pub(crate) fn close_root_key_channels(&self) {
         self.slots.lock().retain(|(_, channel), _| !channel.needs_root_key_proof());
     }
 
     /// Closes a connection after an unanswered call if the peer has been silent for a second.
     /// The next call then connects again and does not wait for a TCP timeout.
-    pub fn close_if_silent(&self, peer: u64, channel: Channel) {
+    pub(crate) fn close_if_silent(&self, peer: u64, channel: Channel) {
         if !self.peers.heard_within(peer, MAX_SILENCE) {
             self.slots.lock().remove(&(peer, channel));
         }
     }
 
     /// Returns why a member refused this node; `None` if a connection has succeeded since.
-    pub fn refusal(&self) -> Option<Refusal> {
+    pub(crate) fn refusal(&self) -> Option<Refusal> {
         self.refused.lock().clone()
     }
 
     /// Adds a possible address of a member, to be tried if the known ones fail.
     /// The member's certificate is checked when this node connects.
-    pub fn add_address_hint(&self, peer: u64, address: String) {
+    pub(crate) fn add_address_hint(&self, peer: u64, address: String) {
         if address.len() <= 512 && self.directory.current().member(peer).is_some() {
             self.hints.lock().insert(peer, address);
         }
@@ -315,7 +315,7 @@ impl Pool {
     }
 
     /// Calls a method of a peer and waits for the answer. Connects first if necessary.
-    pub async fn call(
+    pub(crate) async fn call(
         self: &Arc<Self>,
         peer: u64,
         channel: Channel,
@@ -339,7 +339,7 @@ impl Pool {
 ///
 /// # Errors
 /// When a socket option cannot be set.
-pub fn set_keepalive(tcp: &TcpStream) -> std::io::Result<()> {
+pub(crate) fn set_keepalive(tcp: &TcpStream) -> std::io::Result<()> {
     use rustix::net::sockopt;
     sockopt::set_tcp_user_timeout(tcp, 4_000)?;
     sockopt::set_socket_keepalive(tcp, true)?;

@@ -71,12 +71,12 @@ const APPENDS_PER_STREAM: usize = 64;
 /// Maximum number of append streams per connection.
 const STREAMS_PER_CONNECTION: usize = 8;
 /// Maximum memory for calls in progress on all connections of the cluster port, in KiB.
-pub const CALL_MEMORY_KIB: usize = 256 << 10;
+pub(crate) const CALL_MEMORY_KIB: usize = 256 << 10;
 /// Reason for the refusal of a call that this release does not have.
 pub(crate) const UNKNOWN_METHOD: &str = "unknown method";
 
 /// Server of the cluster port: accepts connections of other nodes and answers their messages.
-pub struct Server {
+pub(crate) struct Server {
     /// Read-only view of the cluster.
     pub view: ClusterView,
     /// TLS configuration.
@@ -137,7 +137,7 @@ fn end_of(stream: u64) -> Frame {
 
 impl Server {
     /// Accepts connections until replication stops.
-    pub async fn run(self: Arc<Self>, listener: TcpListener) {
+    pub(crate) async fn run(self: Arc<Self>, listener: TcpListener) {
         let handshakes = FairSemaphore::new(MAX_HANDSHAKES, MAX_HANDSHAKES_PER_ADDRESS);
         let connections = FairSemaphore::new(MAX_CONNECTIONS, MAX_CONNECTIONS_PER_ADDRESS);
         loop {

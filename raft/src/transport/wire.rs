@@ -49,7 +49,7 @@ fn read_log_id(reader: &mut Reader) -> Result<Option<RaftLogId>, DecodeError> {
 }
 
 /// Encodes an AppendEntries request.
-pub fn encode_append(request: &AppendEntriesRequest<TypeConfig>) -> Bytes {
+pub(crate) fn encode_append(request: &AppendEntriesRequest<TypeConfig>) -> Bytes {
     let payloads: Vec<Bytes> = request.entries.iter().map(payload_of).collect();
     let size: usize = payloads.iter().map(|p| p.len() + 20).sum();
     let mut out = BytesMut::with_capacity(size + 64);
@@ -68,7 +68,7 @@ pub fn encode_append(request: &AppendEntriesRequest<TypeConfig>) -> Bytes {
 
 /// Decodes an AppendEntries request. Its entries must have consecutive indexes.
 /// openraft relies on that. Payloads are slices of the message.
-pub fn decode_append(bytes: Bytes) -> Result<AppendEntriesRequest<TypeConfig>, DecodeError> {
+pub(crate) fn decode_append(bytes: Bytes) -> Result<AppendEntriesRequest<TypeConfig>, DecodeError> {
     let mut reader = Reader::new(bytes);
     let vote = read_vote(&mut reader)?;
     let prev_log_id = read_log_id(&mut reader)?;
@@ -88,7 +88,7 @@ pub fn decode_append(bytes: Bytes) -> Result<AppendEntriesRequest<TypeConfig>, D
 }
 
 /// Encodes the answer to an AppendEntries request.
-pub fn encode_append_result(result: &StreamAppendResult<TypeConfig>) -> Bytes {
+pub(crate) fn encode_append_result(result: &StreamAppendResult<TypeConfig>) -> Bytes {
     let mut out = BytesMut::new();
     match result {
         Ok(matched) => {
@@ -108,7 +108,7 @@ pub fn encode_append_result(result: &StreamAppendResult<TypeConfig>) -> Bytes {
 }
 
 /// Decodes the answer to an AppendEntries request.
-pub fn decode_append_result(bytes: Bytes) -> Result<StreamAppendResult<TypeConfig>, DecodeError> {
+pub(crate) fn decode_append_result(bytes: Bytes) -> Result<StreamAppendResult<TypeConfig>, DecodeError> {
     let mut reader = Reader::new(bytes);
     let result = match reader.u8()? {
         0 => Ok(read_log_id(&mut reader)?),
@@ -123,7 +123,7 @@ pub fn decode_append_result(bytes: Bytes) -> Result<StreamAppendResult<TypeConfi
 }
 
 /// Encodes a RequestVote or Pre-Vote request.
-pub fn encode_vote_request(request: &VoteRequest<TypeConfig>) -> Bytes {
+pub(crate) fn encode_vote_request(request: &VoteRequest<TypeConfig>) -> Bytes {
     let mut out = BytesMut::new();
     put_vote(&mut out, &request.vote);
     put_log_id(&mut out, request.last_log_id.as_ref());
@@ -132,7 +132,7 @@ pub fn encode_vote_request(request: &VoteRequest<TypeConfig>) -> Bytes {
 }
 
 /// Decodes a RequestVote or Pre-Vote request.
-pub fn decode_vote_request(bytes: Bytes) -> Result<VoteRequest<TypeConfig>, DecodeError> {
+pub(crate) fn decode_vote_request(bytes: Bytes) -> Result<VoteRequest<TypeConfig>, DecodeError> {
     let mut reader = Reader::new(bytes);
     let mut request = VoteRequest::new(read_vote(&mut reader)?, read_log_id(&mut reader)?);
     request.leadership_transfer = reader.bool()?;
@@ -141,7 +141,7 @@ pub fn decode_vote_request(bytes: Bytes) -> Result<VoteRequest<TypeConfig>, Deco
 }
 
 /// Encodes the answer to a RequestVote or Pre-Vote request.
-pub fn encode_vote_response(response: &VoteResponse<TypeConfig>) -> Bytes {
+pub(crate) fn encode_vote_response(response: &VoteResponse<TypeConfig>) -> Bytes {
     let mut out = BytesMut::new();
     put_vote(&mut out, &response.vote);
     put_log_id(&mut out, response.last_log_id.as_ref());
@@ -150,7 +150,7 @@ pub fn encode_vote_response(response: &VoteResponse<TypeConfig>) -> Bytes {
 }
 
 /// Decodes the answer to a RequestVote or Pre-Vote request.
-pub fn decode_vote_response(bytes: Bytes) -> Result<VoteResponse<TypeConfig>, DecodeError> {
+pub(crate) fn decode_vote_response(bytes: Bytes) -> Result<VoteResponse<TypeConfig>, DecodeError> {
     let mut reader = Reader::new(bytes);
     let (vote, last) = (read_vote(&mut reader)?, read_log_id(&mut reader)?);
     let granted = reader.bool()?;
@@ -159,7 +159,7 @@ pub fn decode_vote_response(bytes: Bytes) -> Result<VoteResponse<TypeConfig>, De
 }
 
 /// Encodes a leadership transfer request (TimeoutNow in the Raft dissertation).
-pub fn encode_transfer(request: &TransferLeaderRequest<TypeConfig>) -> Bytes {
+pub(crate) fn encode_transfer(request: &TransferLeaderRequest<TypeConfig>) -> Bytes {
     let mut out = BytesMut::new();
     put_vote(&mut out, request.from_leader());
     out.put_u64(*request.to_node_id());
@@ -168,7 +168,7 @@ pub fn encode_transfer(request: &TransferLeaderRequest<TypeConfig>) -> Bytes {
 }
 
 /// Decodes a leadership transfer request (TimeoutNow in the Raft dissertation).
-pub fn decode_transfer(bytes: Bytes) -> Result<TransferLeaderRequest<TypeConfig>, DecodeError> {
+pub(crate) fn decode_transfer(bytes: Bytes) -> Result<TransferLeaderRequest<TypeConfig>, DecodeError> {
     let mut reader = Reader::new(bytes);
     let (vote, to) = (read_vote(&mut reader)?, reader.u64()?);
     let last = read_log_id(&mut reader)?;
@@ -177,7 +177,7 @@ pub fn decode_transfer(bytes: Bytes) -> Result<TransferLeaderRequest<TypeConfig>
 }
 
 /// Encodes the first message of a snapshot transfer: the sender's vote and the manifest.
-pub fn encode_snapshot_begin(vote: &RaftVote, manifest: &[u8]) -> Bytes {
+pub(crate) fn encode_snapshot_begin(vote: &RaftVote, manifest: &[u8]) -> Bytes {
     let mut out = BytesMut::new();
     put_vote(&mut out, vote);
     put_prefixed(&mut out, manifest);
@@ -185,7 +185,7 @@ pub fn encode_snapshot_begin(vote: &RaftVote, manifest: &[u8]) -> Bytes {
 }
 
 /// Decodes the first message of a snapshot transfer: the sender's vote and the manifest.
-pub fn decode_snapshot_begin(bytes: Bytes) -> Result<(RaftVote, Bytes), DecodeError> {
+pub(crate) fn decode_snapshot_begin(bytes: Bytes) -> Result<(RaftVote, Bytes), DecodeError> {
     let mut reader = Reader::new(bytes);
     let out = (read_vote(&mut reader)?, reader.prefixed_bytes()?);
     reader.finish()?;
@@ -193,14 +193,14 @@ pub fn decode_snapshot_begin(bytes: Bytes) -> Result<(RaftVote, Bytes), DecodeEr
 }
 
 /// Encodes a Raft vote: term, node and whether a quorum granted it.
-pub fn encode_vote(vote: &RaftVote) -> Bytes {
+pub(crate) fn encode_vote(vote: &RaftVote) -> Bytes {
     let mut out = BytesMut::new();
     put_vote(&mut out, vote);
     out.freeze()
 }
 
 /// Decodes a Raft vote: term, node and whether a quorum granted it.
-pub fn decode_vote(bytes: Bytes) -> Result<RaftVote, DecodeError> {
+pub(crate) fn decode_vote(bytes: Bytes) -> Result<RaftVote, DecodeError> {
     let mut reader = Reader::new(bytes);
     let vote = read_vote(&mut reader)?;
     reader.finish()?;

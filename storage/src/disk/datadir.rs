@@ -128,7 +128,7 @@ impl DataDir {
     }
 
     /// Returns the path of the directory with the encrypted state.
-    pub fn state_dir(&self) -> PathBuf {
+    pub(crate) fn state_dir(&self) -> PathBuf {
         self.path.join("state")
     }
 

@@ -199,7 +199,7 @@ impl DiskSpace {
     }
 
     /// Whether a writer waits for free disk space.
-    pub fn has_waiting_writers(&self) -> bool {
+    pub(crate) fn has_waiting_writers(&self) -> bool {
         self.waiting.load(Ordering::Relaxed) > 0
     }
 
@@ -218,7 +218,7 @@ impl DiskSpace {
     /// Creates the ballast file, which reserves space for emergencies, if there is enough space.
     ///
     /// Does nothing if the file system cannot reserve blocks.
-    pub fn create_ballast(&self) {
+    pub(crate) fn create_ballast(&self) {
         let mut last = self.last.lock();
         let marks = Watermarks::of(self.total_bytes.load(Ordering::Relaxed));
         let free = self.free_bytes.load(Ordering::Relaxed);
@@ -235,7 +235,7 @@ impl DiskSpace {
     /// # Errors
     /// [`StorageError::Full`] if `give_up` returns `true` while there is no space. Nothing was
     /// written.
-    pub fn wait_for_space(&self, bytes: u64, give_up: impl Fn() -> bool) -> Result<(), StorageError> {
+    pub(crate) fn wait_for_space(&self, bytes: u64, give_up: impl Fn() -> bool) -> Result<(), StorageError> {
         let mut last = self.last.lock();
         if last.budget >= bytes && last.at.elapsed() < MAX_CHECK_AGE {
             last.budget -= bytes;
@@ -250,7 +250,11 @@ impl DiskSpace {
     ///
     /// # Errors
     /// As [`DiskSpace::wait_for_space`].
-    pub fn wait_after_full_disk(&self, bytes: u64, give_up: impl Fn() -> bool) -> Result<(), StorageError> {
+    pub(crate) fn wait_after_full_disk(
+        &self,
+        bytes: u64,
+        give_up: impl Fn() -> bool,
+    ) -> Result<(), StorageError> {
         let mut last = self.last.lock();
         let now = Instant::now();
         if last.refused.replace(now).is_none_or(|before| now - before >= FULL_AFTER_REFUSAL) {

@@ -55,7 +55,7 @@ impl SyncMeter {
     }
 
     /// Calls `sync` and records it as one sync with its duration.
-    pub fn timed<T>(&self, sync: impl FnOnce() -> T) -> T {
+    pub(crate) fn timed<T>(&self, sync: impl FnOnce() -> T) -> T {
         let began = self.begin();
         let result = sync();
         self.end(began);
@@ -65,7 +65,7 @@ impl SyncMeter {
     /// Calls `work`, and shows it as running so that a hanging disk is recognized.
     ///
     /// It does not count as a sync.
-    pub fn watched<T>(&self, work: impl FnOnce() -> T) -> T {
+    pub(crate) fn watched<T>(&self, work: impl FnOnce() -> T) -> T {
         self.running.store(self.now_us() + 1, Ordering::Relaxed);
         let result = work();
         self.running.store(0, Ordering::Relaxed);
@@ -73,13 +73,13 @@ impl SyncMeter {
     }
 
     /// Counts a group of log entries that were written with one sync.
-    pub fn count_group(&self, entries: u64) {
+    pub(crate) fn count_group(&self, entries: u64) {
         self.groups.fetch_add(1, Ordering::Relaxed);
         self.entries.fetch_add(entries, Ordering::Relaxed);
     }
 
     /// Returns the number and the duration of all syncs so far.
-    pub fn stats(&self) -> SyncStats {
+    pub(crate) fn stats(&self) -> SyncStats {
         let syncs = self.syncs.load(Ordering::Relaxed);
         SyncStats {
             syncs,
@@ -92,7 +92,7 @@ impl SyncMeter {
     }
 
     /// Returns how long the current sync has been running, in microseconds; 0 if there is none.
-    pub fn running_us(&self) -> u64 {
+    pub(crate) fn running_us(&self) -> u64 {
         match self.running.load(Ordering::Relaxed) {
             0 => 0,
             began => (self.now_us() + 1).saturating_sub(began),
@@ -103,12 +103,12 @@ impl SyncMeter {
 #[cfg(test)]
 impl SyncMeter {
     /// Returns a meter with a sync that started some time ago.
-    pub fn begun(ago: std::time::Duration) -> Self {
+    pub(crate) fn begun(ago: std::time::Duration) -> Self {
         Self { epoch: Instant::now() - ago, running: AtomicU64::new(1), ..Self::default() }
     }
 
     /// Ends the sync that [`begun`](Self::begun) started.
-    pub fn finish(&self) {
+    pub(crate) fn finish(&self) {
         self.end(0);
     }
 }

@@ -21,7 +21,7 @@ use super::{
 use crate::{error::StorageError, panics::abort_on_panic};
 
 /// Duration of a sync at which the disk counts as slow, so that a leader steps down.
-pub const SLOW_SYNC: Duration = Duration::from_secs(1);
+pub(crate) const SLOW_SYNC: Duration = Duration::from_secs(1);
 /// Interval of the checks.
 const INTERVAL: Duration = Duration::from_millis(100);
 /// Number of checks in a row that must see the same hanging sync.

@@ -48,7 +48,7 @@ type Slot = (u64, Option<LogId>, Option<Vote>);
 
 impl DurableTail {
     /// Creates the file for an empty log.
-    pub fn create(path: &Path) -> Result<(), StorageError> {
+    pub(crate) fn create(path: &Path) -> Result<(), StorageError> {
         let mut bytes = vec![0; SLOT_BYTES * SLOTS];
         write_slot(&mut bytes[..SLOT_BYTES], 0, &Acknowledged::default());
         files::write_file_durably(path, &bytes, 0o600)
@@ -58,7 +58,7 @@ impl DurableTail {
     ///
     /// # Errors
     /// [`StorageError::Damaged`] if it is missing or neither slot can be read.
-    pub fn open(path: &Path) -> Result<Self, StorageError> {
+    pub(crate) fn open(path: &Path) -> Result<Self, StorageError> {
         let unknown = |why: &str| {
             let what = format!("{} {why}: it is unknown what the log has acknowledged", path.display());
             StorageError::damaged(what)
@@ -75,22 +75,22 @@ impl DurableTail {
     }
 
     /// Returns the newest acknowledged entry and vote.
-    pub fn acknowledged(&self) -> Acknowledged {
+    pub(crate) fn acknowledged(&self) -> Acknowledged {
         self.acknowledged
     }
 
     /// Records `last` as the newest log entry that is on the disk.
-    pub fn set_last(&mut self, last: LogId) -> Result<(), StorageError> {
+    pub(crate) fn set_last(&mut self, last: LogId) -> Result<(), StorageError> {
         self.write(Acknowledged { last: Some(last), ..self.acknowledged })
     }
 
     /// Records that this vote is on the disk.
-    pub fn set_vote(&mut self, vote: Vote) -> Result<(), StorageError> {
+    pub(crate) fn set_vote(&mut self, vote: Vote) -> Result<(), StorageError> {
         self.write(Acknowledged { vote: Some(vote), ..self.acknowledged })
     }
 
     /// Records an older entry as the last one, durably, before the log is truncated.
-    pub fn lower_to(&mut self, last: Option<LogId>) -> Result<(), StorageError> {
+    pub(crate) fn lower_to(&mut self, last: Option<LogId>) -> Result<(), StorageError> {
         for _ in 0..SLOTS {
             self.write(Acknowledged { last, ..self.acknowledged })?;
         }

@@ -86,7 +86,7 @@ pub(crate) struct FramePosition {
 
 impl FramePosition {
     /// Returns the size of the entry's payload in bytes.
-    pub fn payload_bytes(self) -> u64 {
+    pub(crate) fn payload_bytes(self) -> u64 {
         u64::from(self.bytes).saturating_sub(ENTRY_BYTES as u64)
     }
 }

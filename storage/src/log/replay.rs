@@ -49,7 +49,7 @@ impl Replay {
     ///
     /// # Errors
     /// [`StorageError::Damaged`] if it does not continue the segment before.
-    pub fn read_segment(&mut self, number: u64, mut bytes: Bytes) -> Result<(), StorageError> {
+    pub(crate) fn read_segment(&mut self, number: u64, mut bytes: Bytes) -> Result<(), StorageError> {
         let length = bytes.len() as u64;
         let first_frame = frame::read(&mut bytes, number);
         let Ok(Some(Frame::Header(header))) = first_frame else {
@@ -81,7 +81,7 @@ impl Replay {
     /// # Errors
     /// [`StorageError::Damaged`] if entries are missing after the last purged one or before the
     /// commit point.
-    pub fn finish(&mut self) -> Result<(), StorageError> {
+    pub(crate) fn finish(&mut self) -> Result<(), StorageError> {
         let index = |id: Option<LogId>| id.map_or(0, |id| id.index);
         let (purged, last) = (index(self.state.purged), index(self.state.last));
         let count = self.positions.len() as u64;

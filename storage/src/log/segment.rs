@@ -83,7 +83,7 @@ impl VerifiedLog {
     /// [`StorageError::Damaged`] if an older segment does not lead to the next one without a gap.
     /// In the newest segment the first invalid frame is the end, because a power failure leaves it
     /// so.
-    pub fn read(engine: Arc<dyn LogEngine>) -> Result<Self, StorageError> {
+    pub(crate) fn read(engine: Arc<dyn LogEngine>) -> Result<Self, StorageError> {
         let mut numbers = engine.segments();
         // Segments are removed from the front. A crash can undo the removal of an older one and not
         // of a newer one.
@@ -104,23 +104,23 @@ impl VerifiedLog {
     }
 
     /// Returns vote, commit point, and first and last entry of the log.
-    pub fn state(&self) -> LogState {
+    pub(crate) fn state(&self) -> LogState {
         self.replay.state
     }
 
     /// Returns the size of each log entry's frame in bytes, oldest first.
-    pub fn entry_sizes(&self) -> VecDeque<u32> {
+    pub(crate) fn entry_sizes(&self) -> VecDeque<u32> {
         self.index.positions.iter().map(|position| position.bytes).collect()
     }
 
     /// Returns the id of the log entry at this index; `None` if the log does not have it.
-    pub fn log_id(&self, index: u64) -> Result<Option<LogId>, StorageError> {
+    pub(crate) fn log_id(&self, index: u64) -> Result<Option<LogId>, StorageError> {
         let entries = read_runs(&*self.engine, self.index.runs(index, index + 1, 0))?;
         Ok(entries.first().map(|entry| entry.log_id))
     }
 
     /// Makes the log writable: removes a torn write at its end and syncs what was read.
-    pub fn into_store(self) -> Result<SegmentStore, StorageError> {
+    pub(crate) fn into_store(self) -> Result<SegmentStore, StorageError> {
         let Self { engine, segments, index, replay } = self;
         let active = match segments {
             None => create_segment(&*engine, 1, SegmentHeader::default())?,
@@ -168,7 +168,7 @@ fn create_segment(
 
 impl SegmentStore {
     /// Returns the meter that counts and times all syncs of the log.
-    pub fn meter(&self) -> &Arc<SyncMeter> {
+    pub(crate) fn meter(&self) -> &Arc<SyncMeter> {
         self.engine.meter()
     }
 
@@ -178,7 +178,7 @@ impl SegmentStore {
     ///
     /// # Errors
     /// As [`SegmentStore::sync`], when a new segment is needed; none of the entries was added.
-    pub fn append(&self, entries: &[LogEntry]) -> Result<(), StorageError> {
+    pub(crate) fn append(&self, entries: &[LogEntry]) -> Result<(), StorageError> {
         let bytes: u64 = entries.iter().map(|entry| u64::from(frame::frame_bytes(entry))).sum();
         let mut active = self.active.lock();
         if active.end + active.buffer.len() as u64 + bytes > SEGMENT_BYTES {
@@ -200,7 +200,7 @@ impl SegmentStore {
     }
 
     /// Adds a control record to the write buffer. The next [`sync`](Self::sync) writes it.
-    pub fn add_control(&self, control: &ControlRecord) {
+    pub(crate) fn add_control(&self, control: &ControlRecord) {
         let mut active = self.active.lock();
         let segment = active.number;
         frame::write_control(&mut active.buffer, segment, control);
@@ -219,7 +219,7 @@ impl SegmentStore {
     /// [`StorageError::Full`] if there was no room: the call can be repeated. After any other
     /// failure every later call fails, because the kernel reports a page that it could not write
     /// only once, drops it, and lets the next sync succeed.
-    pub fn sync(&self) -> Result<(), StorageError> {
+    pub(crate) fn sync(&self) -> Result<(), StorageError> {
         if let Some(first) = self.failure.get() {
             return Err(StorageError::Stopped { first: first.clone() });
         }
@@ -239,7 +239,7 @@ impl SegmentStore {
     /// Removes segments with only purged entries. With `keep_spares`, keeps some files for reuse.
     ///
     /// `purged` is the index of the last purged entry. The purge must be on the disk already.
-    pub fn remove_purged(&self, purged: u64, keep_spares: bool) -> Result<(), StorageError> {
+    pub(crate) fn remove_purged(&self, purged: u64, keep_spares: bool) -> Result<(), StorageError> {
         let newest = self.active.lock().number;
         let needed = {
             let mut index = self.index.write();
@@ -252,7 +252,12 @@ impl SegmentStore {
     /// Reads the log entries `[from, until)` from the disk, or the first of them up to `max_bytes`.
     ///
     /// The first entry is always included.
-    pub fn read(&self, from: u64, until: u64, max_bytes: usize) -> Result<Vec<LogEntry>, StorageError> {
+    pub(crate) fn read(
+        &self,
+        from: u64,
+        until: u64,
+        max_bytes: usize,
+    ) -> Result<Vec<LogEntry>, StorageError> {
         // Reading needs no lock, because frames are not overwritten.
         let runs = self.index.read().runs(from, until, max_bytes);
         read_runs(&*self.engine, runs)

@@ -60,7 +60,7 @@ impl SegmentFiles {
     /// Opens all segment files in a directory and removes files that are not part of the log.
     ///
     /// These are spare files, and what an interrupted start of a segment left.
-    pub fn open(dir: &Path) -> Result<Self, StorageError> {
+    pub(crate) fn open(dir: &Path) -> Result<Self, StorageError> {
         space::check_room_to_open(dir)?;
         let mut files = BTreeMap::new();
         for name in file_names(dir)? {
@@ -239,7 +239,7 @@ impl SpareFile {
 #[cfg(test)]
 impl SegmentFiles {
     /// Replaces the open file of a segment.
-    pub fn replace(&self, segment: u64, file: Arc<File>) -> Option<Arc<File>> {
+    pub(crate) fn replace(&self, segment: u64, file: Arc<File>) -> Option<Arc<File>> {
         self.files.write().insert(segment, file)
     }
 }

@@ -60,7 +60,7 @@ impl SegmentLog {
     ///
     /// It does not keep the log open.
     /// [`TreeState::set_durable_log`](crate::TreeState::set_durable_log) needs it.
-    pub fn durable_index(&self) -> Arc<dyn Fn() -> u64 + Send + Sync> {
+    pub(crate) fn durable_index(&self) -> Arc<dyn Fn() -> u64 + Send + Sync> {
         let cell = self.shared.view.read().durable_cell();
         Arc::new(move || cell.load(Ordering::Acquire))
     }

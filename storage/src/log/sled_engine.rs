@@ -75,7 +75,7 @@ impl SledEngine {
     ///
     /// # Errors
     /// [`StorageError::Damaged`] if sled cannot read it.
-    pub fn open(dir: &Path) -> Result<Self, StorageError> {
+    pub(crate) fn open(dir: &Path) -> Result<Self, StorageError> {
         let segments = RwLock::new(Some(Segments::open(dir)?));
         Ok(Self { dir: dir.to_owned(), segments, was_full: Mutex::new(false), meter: Arc::default() })
     }

@@ -45,7 +45,7 @@ impl LogView {
     /// Creates the view of a log that was read from the disk.
     ///
     /// `sizes` are those of its entries in bytes.
-    pub fn new(state: LogState, sizes: VecDeque<u32>) -> Self {
+    pub(crate) fn new(state: LogState, sizes: VecDeque<u32>) -> Self {
         let LogState { purged, last, vote, committed } = state;
         Self {
             bounds: LogBounds { purged, last },
@@ -63,7 +63,7 @@ impl LogView {
     }
 
     /// Returns a shared counter with the highest log index that is on the disk.
-    pub fn durable_cell(&self) -> Arc<AtomicU64> {
+    pub(crate) fn durable_cell(&self) -> Arc<AtomicU64> {
         Arc::clone(&self.durable_cell)
     }
 
@@ -73,7 +73,7 @@ impl LogView {
     }
 
     /// Returns the total size of the log entries in bytes.
-    pub fn size_bytes(&self) -> u64 {
+    pub(crate) fn size_bytes(&self) -> u64 {
         self.size_bytes
     }
 
@@ -81,7 +81,7 @@ impl LogView {
     ///
     /// # Errors
     /// The reason, if they do not follow it. Nothing was added then.
-    pub fn append(&mut self, entries: &[LogEntry]) -> Result<(), String> {
+    pub(crate) fn append(&mut self, entries: &[LogEntry]) -> Result<(), String> {
         let mut next = self.bounds.last.map(|l| l.index + 1);
         for entry in entries {
             let index = entry.log_id.index;
@@ -105,7 +105,7 @@ impl LogView {
     /// Records that the log entries up to index `last` are on the disk.
     ///
     /// They were queued before all queued truncations.
-    pub fn append_synced(&mut self, last: u64) {
+    pub(crate) fn append_synced(&mut self, last: u64) {
         let kept = self.queued_truncations.iter().copied().min();
         let durable = kept.map_or(Some(last), |kept| kept.min(Some(last)));
         self.set_durable(self.durable.max(durable));
@@ -113,7 +113,7 @@ impl LogView {
     }
 
     /// Removes all log entries after index `after`. `last` is the id of the entry at `after`.
-    pub fn truncate_after(&mut self, after: Option<u64>, last: Option<LogId>) {
+    pub(crate) fn truncate_after(&mut self, after: Option<u64>, last: Option<LogId>) {
         let purged = self.bounds.purged.map(|p| p.index);
         let after = after.max(purged);
         while self.bounds.last.map(|l| l.index) > after {
@@ -135,12 +135,12 @@ impl LogView {
     }
 
     /// Records that the oldest queued truncation is on the disk.
-    pub fn truncation_synced(&mut self) {
+    pub(crate) fn truncation_synced(&mut self) {
         self.queued_truncations.pop_front();
     }
 
     /// Removes all log entries up to `up_to`. Returns `false` if they were purged before.
-    pub fn purge(&mut self, up_to: LogId) -> bool {
+    pub(crate) fn purge(&mut self, up_to: LogId) -> bool {
         let purged = self.bounds.purged.map(|p| p.index);
         if purged >= Some(up_to.index) {
             return false;
@@ -165,7 +165,7 @@ impl LogView {
     /// Returns the index of the oldest log entry that is in memory.
     ///
     /// If there is none, it is the one after the newest entry.
-    pub fn tail_first(&self) -> u64 {
+    pub(crate) fn tail_first(&self) -> u64 {
         match self.tail.front() {
             Some(entry) => entry.log_id.index,
             None => self.bounds.last.map_or(0, |l| l.index + 1),
@@ -175,7 +175,7 @@ impl LogView {
     /// Returns the log entries `[from, until)` that are in memory, up to `max_bytes` of payload.
     ///
     /// With `at_least_one` the first entry may be larger.
-    pub fn read(&self, from: u64, until: u64, max_bytes: usize, at_least_one: bool) -> Vec<LogEntry> {
+    pub(crate) fn read(&self, from: u64, until: u64, max_bytes: usize, at_least_one: bool) -> Vec<LogEntry> {
         let Some(skipped) = from.checked_sub(self.tail_first()) else { return Vec::new() };
         let (mut entries, mut room) = (Vec::new(), max_bytes);
         let available = self.tail.iter().skip(usize::try_from(skipped).unwrap_or(usize::MAX));

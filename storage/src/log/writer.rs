@@ -88,17 +88,17 @@ impl WriteQueue {
     /// Blocks while the queue is full.
     ///
     /// The caller must not hold the lock of the view, which the writer needs.
-    pub fn wait_for_room(&self) {
+    pub(crate) fn wait_for_room(&self) {
         self.removed.wait_while(&mut self.queued.lock(), |queued| queued.is_full());
     }
 
     /// Whether an operation can be queued without blocking.
-    pub fn has_room(&self) -> bool {
+    pub(crate) fn has_room(&self) -> bool {
         !self.queued.lock().is_full()
     }
 
     /// Queues a write operation and wakes the writer thread.
-    pub fn push(&self, job: Job) {
+    pub(crate) fn push(&self, job: Job) {
         let mut queued = self.queued.lock();
         queued.bytes += job.bytes();
         queued.jobs.push_back(job);
@@ -145,7 +145,12 @@ pub(crate) struct SharedLog {
 
 impl SharedLog {
     /// Creates the shared state of a log that was opened.
-    pub fn new(segments: SegmentStore, view: LogView, tail: DurableTail, disk: Arc<DiskWatch>) -> Self {
+    pub(crate) fn new(
+        segments: SegmentStore,
+        view: LogView,
+        tail: DurableTail,
+        disk: Arc<DiskWatch>,
+    ) -> Self {
         Self {
             segments,
             view: RwLock::new(view),
@@ -158,7 +163,7 @@ impl SharedLog {
     }
 
     /// Returns an error if an earlier failure has stopped the log.
-    pub fn ensure_running(&self) -> Result<(), StorageError> {
+    pub(crate) fn ensure_running(&self) -> Result<(), StorageError> {
         match &*self.failure.lock() {
             Some(first) => Err(StorageError::Stopped { first: first.clone() }),
             None => Ok(()),
@@ -166,7 +171,7 @@ impl SharedLog {
     }
 
     /// Stops the log after a failure: later changes return an error, but it can still be read.
-    pub fn fail(&self, error: &StorageError) {
+    pub(crate) fn fail(&self, error: &StorageError) {
         let mut failure = self.failure.lock();
         if failure.is_none() {
             tracing::error!(%error, "the log stops after a failure");

@@ -222,7 +222,7 @@ impl SnapshotWriter {
     /// Creates a snapshot file with mode 0600, and returns a reader and a writer for it.
     ///
     /// The file is not synced. An incomplete file is removed.
-    pub fn create(path: &Path, manifest: Manifest) -> Result<(SnapshotFile, Self), StorageError> {
+    pub(crate) fn create(path: &Path, manifest: Manifest) -> Result<(SnapshotFile, Self), StorageError> {
         let options =
             OpenOptions::new().create(true).truncate(true).read(true).write(true).mode(0o600).open(path);
         let file = options.map_err(|e| StorageError::io(format!("write {}", path.display()), e))?;

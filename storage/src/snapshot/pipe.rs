@@ -67,7 +67,7 @@ impl SnapshotWriter {
     /// Creates a reader and a writer for a snapshot that is not stored on the disk.
     ///
     /// The writer blocks while the reader is more than 16 chunks behind.
-    pub fn begin_pipe(manifest: Manifest) -> Result<(SnapshotPipe, Self), StorageError> {
+    pub(crate) fn begin_pipe(manifest: Manifest) -> Result<(SnapshotPipe, Self), StorageError> {
         let (out, parts) = sync_channel(CHUNKS_AHEAD);
         let (writer, start) = Self::begin(Box::new(PartSender(out)), &manifest)?;
         let size = total_bytes(&manifest, start);

@@ -40,7 +40,7 @@ impl SharedState {
     /// Applies a restore commit: replaces the state with the records in the restore's chunks.
     ///
     /// The caller holds the applier's lock. Advances `applied`.
-    pub fn apply_restore(
+    pub(crate) fn apply_restore(
         &self,
         applied: &mut Applied,
         log_id: LogId,

@@ -40,7 +40,7 @@ impl SnapshotRows {
     /// # Errors
     /// [`StorageError::Busy`] if too much has changed since, or another state has replaced this
     /// one.
-    pub fn take(shared: &SharedState) -> Result<Self, StorageError> {
+    pub(crate) fn take(shared: &SharedState) -> Result<Self, StorageError> {
         let tree = Arc::clone(&shared.view.read().tree);
         // In this order, so that every change that is already in the files is in the undo log.
         let tree_rows = tree.snapshot()?;
@@ -52,7 +52,7 @@ impl SnapshotRows {
     ///
     /// # Errors
     /// [`StorageError::Damaged`] if a row cannot be read, and those of `consume`.
-    pub fn for_each(
+    pub(crate) fn for_each(
         self,
         mut consume: impl FnMut(Vec<(Slice, StoredRow)>) -> Result<(), StorageError>,
     ) -> Result<(), StorageError> {
@@ -94,7 +94,7 @@ impl StoredRow {
     ///
     /// # Errors
     /// [`StorageError::Damaged`] if it cannot be read.
-    pub fn decode(&self) -> Result<RowRef<'_>, StorageError> {
+    pub(crate) fn decode(&self) -> Result<RowRef<'_>, StorageError> {
         match self {
             Self::Encoded(bytes) => row::decode_unverified(bytes),
             Self::Undone(row) => Ok(row.into()),

@@ -70,7 +70,7 @@ pub(crate) struct RowTotals {
 
 impl RowTotals {
     /// Adds a row to the totals.
-    pub fn add<'a>(&mut self, key: &[u8], row: impl Into<RowRef<'a>>) {
+    pub(crate) fn add<'a>(&mut self, key: &[u8], row: impl Into<RowRef<'a>>) {
         let row = row.into();
         self.rows += 1;
         self.bytes += row_bytes(key, row);
@@ -78,7 +78,7 @@ impl RowTotals {
     }
 
     /// Removes a row from the totals.
-    pub fn remove<'a>(&mut self, key: &[u8], row: impl Into<RowRef<'a>>) {
+    pub(crate) fn remove<'a>(&mut self, key: &[u8], row: impl Into<RowRef<'a>>) {
         let row = row.into();
         self.rows -= 1;
         self.bytes -= row_bytes(key, row);
@@ -129,19 +129,19 @@ pub(crate) struct Items {
 
 impl Items {
     /// Adds the next chunk. All items of the previous chunk must have been taken.
-    pub fn feed(&mut self, chunk: Bytes) {
+    pub(crate) fn feed(&mut self, chunk: Bytes) {
         debug_assert!(self.chunk.is_empty());
         self.chunk = chunk;
     }
 
     /// Whether all bytes were decoded, so that no item is incomplete.
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.chunk.is_empty() && self.partial.is_empty()
     }
 
     /// Size in bytes of the incomplete item at the end.
     #[cfg(test)]
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.chunk.len() + self.partial.len()
     }
 
@@ -149,7 +149,7 @@ impl Items {
     ///
     /// # Errors
     /// [`StorageError::Damaged`] if the bytes are invalid.
-    pub fn next(&mut self) -> Result<Option<Item>, StorageError> {
+    pub(crate) fn next(&mut self) -> Result<Option<Item>, StorageError> {
         if !self.partial.is_empty() {
             return self.complete_partial();
         }

@@ -84,7 +84,7 @@ impl SnapshotWriter {
     ///
     /// # Errors
     /// [`StorageError::Busy`] if all readers are gone.
-    pub fn write(&mut self, encode: impl FnOnce(&mut Vec<u8>)) -> Result<(), StorageError> {
+    pub(crate) fn write(&mut self, encode: impl FnOnce(&mut Vec<u8>)) -> Result<(), StorageError> {
         let before = self.chunk.len();
         encode(&mut self.chunk);
         self.rows += 1;
@@ -107,7 +107,7 @@ impl SnapshotWriter {
     ///
     /// # Errors
     /// [`StorageError::Damaged`] if the items do not match the manifest.
-    pub fn finish(&mut self) -> Result<(), StorageError> {
+    pub(crate) fn finish(&mut self) -> Result<(), StorageError> {
         if self.chunk.len() > FRAME_BYTES {
             self.end_chunk()?;
         }
@@ -123,7 +123,7 @@ impl SnapshotWriter {
     }
 
     /// Reports to the readers why the snapshot ends early.
-    pub fn abort(&mut self, error: &StorageError) {
+    pub(crate) fn abort(&mut self, error: &StorageError) {
         self.out.finish(Err(error.clone()));
     }
 

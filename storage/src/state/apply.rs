@@ -44,7 +44,7 @@ pub(crate) struct Plan {
 
 impl Plan {
     /// Returns a plan that reports an outcome and changes no rows.
-    pub fn nothing(outcome: Outcome) -> Self {
+    pub(crate) fn nothing(outcome: Outcome) -> Self {
         Self { outcome, changes: Vec::new(), changed: Vec::new() }
     }
 }

@@ -26,7 +26,7 @@ impl BulkLoad {
     ///
     /// # Errors
     /// [`StorageError::Full`] or [`StorageError::Io`].
-    pub fn begin(dir: &StateDir) -> Result<Self, StorageError> {
+    pub(crate) fn begin(dir: &StateDir) -> Result<Self, StorageError> {
         Ok(Self { dir: dir.clone(), tree: dir.create_tree()?, batch: WriteBatch::default(), bytes: 0 })
     }
 
@@ -36,7 +36,7 @@ impl BulkLoad {
     ///
     /// # Errors
     /// [`StorageError::Full`] or [`StorageError::Io`]; the load cannot continue.
-    pub fn insert(&mut self, key: Bytes, row: &Row) -> Result<(), StorageError> {
+    pub(crate) fn insert(&mut self, key: Bytes, row: &Row) -> Result<(), StorageError> {
         self.bytes += Row::weight(&key, Some(row));
         self.batch.insert(key.into(), Some(row::encode(row).into()));
         if self.bytes >= FILE_BYTES { self.flush() } else { Ok(()) }
@@ -46,7 +46,7 @@ impl BulkLoad {
     ///
     /// # Errors
     /// As [`BulkLoad::insert`].
-    pub fn flush(&mut self) -> Result<(), StorageError> {
+    pub(crate) fn flush(&mut self) -> Result<(), StorageError> {
         if self.batch.is_empty() {
             return Ok(());
         }
@@ -56,7 +56,7 @@ impl BulkLoad {
     }
 
     /// Returns the new tree, which has all flushed rows.
-    pub fn tree(&self) -> &TreeHandle {
+    pub(crate) fn tree(&self) -> &TreeHandle {
         &self.tree
     }
 
@@ -64,7 +64,7 @@ impl BulkLoad {
     ///
     /// # Errors
     /// As [`BulkLoad::insert`].
-    pub fn finish(mut self) -> Result<TreeHandle, StorageError> {
+    pub(crate) fn finish(mut self) -> Result<TreeHandle, StorageError> {
         self.flush()?;
         self.dir.reopen(self.tree)
     }

@@ -35,12 +35,12 @@ impl Default for LtHash {
 
 impl LtHash {
     /// Adds a row to the set hash.
-    pub fn add<'a>(&mut self, key: &[u8], row: impl Into<RowRef<'a>>) {
+    pub(crate) fn add<'a>(&mut self, key: &[u8], row: impl Into<RowRef<'a>>) {
         self.change(&hash(key, row.into()), u16::wrapping_add);
     }
 
     /// Removes a row from the set hash, to which it was added before.
-    pub fn remove<'a>(&mut self, key: &[u8], row: impl Into<RowRef<'a>>) {
+    pub(crate) fn remove<'a>(&mut self, key: &[u8], row: impl Into<RowRef<'a>>) {
         self.change(&hash(key, row.into()), u16::wrapping_sub);
     }
 
@@ -54,12 +54,12 @@ impl LtHash {
     }
 
     /// Encodes the 1,024 lanes of the set hash as little-endian numbers.
-    pub fn to_bytes(&self) -> Vec<u8> {
+    pub(crate) fn to_bytes(&self) -> Vec<u8> {
         self.0.iter().flat_map(|lane| lane.to_le_bytes()).collect()
     }
 
     /// Decodes a set hash; `None` if the length is wrong.
-    pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
+    pub(crate) fn from_bytes(bytes: &[u8]) -> Option<Self> {
         let mut lanes = Self::default();
         let (chunks, rest) = bytes.as_chunks::<2>();
         if chunks.len() != LANES || !rest.is_empty() {
@@ -81,14 +81,14 @@ pub(crate) struct RowSum {
 
 impl RowSum {
     /// Adds a row to the set hash and the totals.
-    pub fn add<'a>(&mut self, key: &[u8], row: impl Into<RowRef<'a>>) {
+    pub(crate) fn add<'a>(&mut self, key: &[u8], row: impl Into<RowRef<'a>>) {
         let row = row.into();
         self.lanes.add(key, row);
         self.totals.add(key, row);
     }
 
     /// Removes a row from the set hash and the totals.
-    pub fn remove<'a>(&mut self, key: &[u8], row: impl Into<RowRef<'a>>) {
+    pub(crate) fn remove<'a>(&mut self, key: &[u8], row: impl Into<RowRef<'a>>) {
         let row = row.into();
         self.lanes.remove(key, row);
         self.totals.remove(key, row);

@@ -84,7 +84,7 @@ type StoredMeta = (AppliedFields, (DedupStart, [u8; 32], u64), (Vec<u8>, RowTota
 
 impl StateDir {
     /// Opens the current tree of the state, or creates an empty one.
-    pub fn open(dir: &Path) -> Result<(Self, OpenedState), StorageError> {
+    pub(crate) fn open(dir: &Path) -> Result<(Self, OpenedState), StorageError> {
         space::check_room_to_open(dir)?;
         let cache = Arc::new(Cache::with_capacity_bytes(BLOCK_CACHE_BYTES));
         let dir = Self { dir: dir.to_owned(), cache, meter: Arc::default(), next_number: Arc::default() };
@@ -102,17 +102,17 @@ impl StateDir {
     }
 
     /// Returns the meter that counts and times the syncs of all trees.
-    pub fn meter(&self) -> &Arc<SyncMeter> {
+    pub(crate) fn meter(&self) -> &Arc<SyncMeter> {
         &self.meter
     }
 
     /// Creates an empty tree for a bulk load, beside the current one.
-    pub fn create_tree(&self) -> Result<TreeHandle, StorageError> {
+    pub(crate) fn create_tree(&self) -> Result<TreeHandle, StorageError> {
         self.open_new(self.next_number.fetch_add(1, Ordering::Relaxed), Purpose::BulkLoad)
     }
 
     /// Opens a bulk-loaded tree again, with the settings for serving reads.
-    pub fn reopen(&self, loaded: TreeHandle) -> Result<TreeHandle, StorageError> {
+    pub(crate) fn reopen(&self, loaded: TreeHandle) -> Result<TreeHandle, StorageError> {
         let number = loaded.number;
         loaded.remove_on_drop.store(false, Ordering::Release);
         drop(loaded);
@@ -136,7 +136,7 @@ impl StateDir {
     /// # Errors
     /// [`StorageError::Full`] if there was no room for the pointer: `old` stays the current tree.
     /// After any other error the pointer may name either tree.
-    pub fn set_current(&self, old: &TreeHandle, new: &TreeHandle) -> Result<(), StorageError> {
+    pub(crate) fn set_current(&self, old: &TreeHandle, new: &TreeHandle) -> Result<(), StorageError> {
         // Before the pointer is written: if that fails, both trees must stay for the next start.
         new.remove_on_drop.store(false, Ordering::Release);
         self.write_pointer(new.number).inspect_err(|error| {
@@ -233,12 +233,12 @@ impl Drop for TreeHandle {
 
 impl TreeHandle {
     /// Returns the row that is stored under a tree key.
-    pub fn row(&self, key: &[u8]) -> Result<Option<Row>, StorageError> {
+    pub(crate) fn row(&self, key: &[u8]) -> Result<Option<Row>, StorageError> {
         self.tree.get(key)?.map(|bytes| row::decode(&bytes)).transpose()
     }
 
     /// Returns the stored rows with keys in `[from, end)`, still encoded.
-    pub fn range(
+    pub(crate) fn range(
         &self,
         from: &[u8],
         end: Option<&[u8]>,
@@ -247,22 +247,22 @@ impl TreeHandle {
     }
 
     /// Returns a point-in-time view of all records and folders in the tree.
-    pub fn snapshot(&self) -> Result<TreeSnapshot, StorageError> {
+    pub(crate) fn snapshot(&self) -> Result<TreeSnapshot, StorageError> {
         self.tree.snapshot(&row::DATA_AREAS)
     }
 
     /// Writes row changes to the tree, durably and atomically; see [`Tree::commit`].
-    pub fn commit(&self, batch: WriteBatch) -> Result<(), StorageError> {
+    pub(crate) fn commit(&self, batch: WriteBatch) -> Result<(), StorageError> {
         self.tree.commit(batch)
     }
 
     /// Compacts the tree if it has too many files; see [`Tree::merge`].
-    pub fn merge(&self) -> Result<(), StorageError> {
+    pub(crate) fn merge(&self) -> Result<(), StorageError> {
         self.tree.merge()
     }
 
     /// Returns the number of files that are not compacted yet.
-    pub fn uncompacted_files(&self) -> usize {
+    pub(crate) fn uncompacted_files(&self) -> usize {
         self.tree.uncompacted_files()
     }
 
@@ -331,7 +331,7 @@ impl StateMeta {
     ///
     /// `requests` have consecutive numbers. `request_rows` lists the rows that store applied
     /// requests. Rows in which all requests are evicted are removed.
-    pub fn add_to(
+    pub(crate) fn add_to(
         &self,
         batch: &mut WriteBatch,
         requests: &[(u64, AppliedRequest)],

@@ -67,20 +67,20 @@ pub(crate) struct FlushSignals {
 
 impl FlushSignals {
     /// Creates the signals for a state whose entries up to `flushed` are on the disk.
-    pub fn new(flushed: Option<LogId>) -> Self {
+    pub(crate) fn new(flushed: Option<LogId>) -> Self {
         let pending = Pending { flushed, ..Pending::default() };
         Self { pending: Mutex::new(pending), ..Self::default() }
     }
 
     /// Blocks while the memtable is larger than its limit.
-    pub fn wait_for_memory(&self) {
+    pub(crate) fn wait_for_memory(&self) {
         let mut pending = self.pending.lock();
         self.progress
             .wait_while(&mut pending, |p| p.memtable.total() > MAX_MEMTABLE_BYTES && p.failure.is_none());
     }
 
     /// Adds the memory of an applied entry, and wakes the flusher if a flush is due.
-    pub fn entry_added(&self, memory: MemoryUse) {
+    pub(crate) fn entry_added(&self, memory: MemoryUse) {
         let mut pending = self.pending.lock();
         pending.memtable += memory;
         if pending.is_flush_due() {
@@ -89,12 +89,12 @@ impl FlushSignals {
     }
 
     /// Returns the id of the newest log entry whose changes are on the disk.
-    pub fn flushed(&self) -> Option<LogId> {
+    pub(crate) fn flushed(&self) -> Option<LogId> {
         self.pending.lock().flushed
     }
 
     /// Requests a flush, and calls `done` when log entry `index` is on the disk (`None`: at once).
-    pub fn request_flush(&self, index: Option<u64>, done: Done) {
+    pub(crate) fn request_flush(&self, index: Option<u64>, done: Done) {
         let mut pending = self.pending.lock();
         let result = match (&pending.failure, index) {
             (Some(error), _) => Err(StorageError::Stopped { first: error.to_string() }),
@@ -114,7 +114,7 @@ impl FlushSignals {
     ///
     /// # Errors
     /// [`StorageError::Stopped`] if the state fails.
-    pub fn wait_until<T>(
+    pub(crate) fn wait_until<T>(
         &self,
         deadline: Instant,
         ready: impl Fn(Option<LogId>) -> Option<T>,
@@ -143,7 +143,7 @@ impl FlushSignals {
     /// Records that a snapshot or restore replaced the state and emptied the memtable.
     ///
     /// The new state is on the disk up to `flushed`.
-    pub fn state_replaced(&self, flushed: Option<LogId>) {
+    pub(crate) fn state_replaced(&self, flushed: Option<LogId>) {
         let mut pending = self.pending.lock();
         pending.memtable = MemoryUse::default();
         self.advance(pending, flushed);
@@ -161,7 +161,7 @@ impl FlushSignals {
     }
 
     /// Reports a failure of the state to all callers that wait for a flush.
-    pub fn fail(&self, error: &StorageError) {
+    pub(crate) fn fail(&self, error: &StorageError) {
         let mut pending = self.pending.lock();
         pending.failure = Some(error.clone());
         let waiting = std::mem::take(&mut pending.waiting);
@@ -174,7 +174,7 @@ impl FlushSignals {
     }
 
     /// Tells the flusher thread to flush once more and then end.
-    pub fn stop(&self) {
+    pub(crate) fn stop(&self) {
         self.pending.lock().stopping = Some(Instant::now());
         self.work.notify_all();
     }
@@ -217,17 +217,17 @@ pub(crate) struct FlushedState {
 
 impl FlushedState {
     /// Returns the digest of the state on the disk.
-    pub fn digest(&self) -> [u8; 32] {
+    pub(crate) fn digest(&self) -> [u8; 32] {
         digest(&self.meta.sum.lanes, &self.meta.end.dedup_hash, &self.meta.end.applied)
     }
 
     /// Returns the digest and totals that a complete read of the state on the disk must give.
-    pub fn expected_rows(&self) -> ExpectedRows {
+    pub(crate) fn expected_rows(&self) -> ExpectedRows {
         ExpectedRows { digest: self.digest(), totals: self.meta.sum.totals }
     }
 
     /// Returns the digest at the checkpoint with this log index, if it is one of the last eight.
-    pub fn digest_at(&self, index: u64) -> Option<[u8; 32]> {
+    pub(crate) fn digest_at(&self, index: u64) -> Option<[u8; 32]> {
         self.meta.checkpoints.iter().find(|(at, _)| *at == index).map(|(_, digest)| *digest)
     }
 

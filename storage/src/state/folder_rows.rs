@@ -18,12 +18,12 @@ pub(crate) struct FolderRows {
 
 impl FolderRows {
     /// Creates a computation that has seen no record. All folders get this version.
-    pub fn new(version: Version) -> Self {
+    pub(crate) fn new(version: Version) -> Self {
         Self { version, open: Vec::new(), finished: Vec::new() }
     }
 
     /// Counts the next record, which is a direct child of `folder`.
-    pub fn add_record(&mut self, folder: FolderKey) {
+    pub(crate) fn add_record(&mut self, folder: FolderKey) {
         self.close_folders(|open| folder.as_bytes().starts_with(open.as_bytes()));
         let mut new = Vec::new();
         let mut next = Some(folder);
@@ -40,12 +40,12 @@ impl FolderRows {
     }
 
     /// Returns the folder rows that were completed since the last call, with their tree keys.
-    pub fn take_finished(&mut self) -> Vec<(Bytes, Row)> {
+    pub(crate) fn take_finished(&mut self) -> Vec<(Bytes, Row)> {
         std::mem::take(&mut self.finished)
     }
 
     /// Returns the remaining folder rows after the last record, with their tree keys.
-    pub fn finish(mut self) -> Vec<(Bytes, Row)> {
+    pub(crate) fn finish(mut self) -> Vec<(Bytes, Row)> {
         self.close_folders(|_| false);
         self.finished
     }

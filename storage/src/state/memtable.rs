@@ -62,7 +62,7 @@ pub(crate) struct MemoryUse {
 
 impl MemoryUse {
     /// Returns the memory of new and replaced rows together, in bytes.
-    pub fn total(self) -> i64 {
+    pub(crate) fn total(self) -> i64 {
         self.new + self.replaced
     }
 }
@@ -101,7 +101,7 @@ pub(crate) struct MemtableBatch {
 
 impl MemtableBatch {
     /// Returns the index of the last log entry in the batch.
-    pub fn last_index(&self) -> u64 {
+    pub(crate) fn last_index(&self) -> u64 {
         self.end.applied.log_id.map_or(0, |id| id.index)
     }
 }
@@ -133,12 +133,12 @@ impl Memtable {
     /// Returns the changed row of a key; `Some(None)` if it was removed, `None` if it is unchanged.
     ///
     /// Without a change, the tree has the newest row.
-    pub fn get(&self, key: &[u8]) -> Option<Option<&Row>> {
+    pub(crate) fn get(&self, key: &[u8]) -> Option<Option<&Row>> {
         self.rows.get(key).map(|slot| slot.row.as_ref())
     }
 
     /// Returns up to `limit` changed rows with keys in `[from, end)`; `None` for removed rows.
-    pub fn range(&self, from: &[u8], end: Option<&[u8]>, limit: usize) -> Vec<(Bytes, Option<Row>)> {
+    pub(crate) fn range(&self, from: &[u8], end: Option<&[u8]>, limit: usize) -> Vec<(Bytes, Option<Row>)> {
         if end.is_some_and(|end| end <= from) {
             return Vec::new();
         }
@@ -148,7 +148,7 @@ impl Memtable {
     }
 
     /// Adds the changes of an applied log entry. Returns the memory that they take.
-    pub fn add(&mut self, entry: AppliedEntry) -> MemoryUse {
+    pub(crate) fn add(&mut self, entry: AppliedEntry) -> MemoryUse {
         let AppliedEntry { changes, request, end, checkpoint } = entry;
         if self.open.rows.len() > BATCH_ROWS || self.open.memory.new > BATCH_BYTES {
             self.close_batch();
@@ -187,7 +187,7 @@ impl Memtable {
     }
 
     /// Closes the batch that new entries are added to, so that it can be flushed.
-    pub fn close_batch(&mut self) {
+    pub(crate) fn close_batch(&mut self) {
         if self.open.entries > 0 {
             let next = MemtableBatch { number: self.open.number + 1, ..MemtableBatch::default() };
             self.closed.push_back(Arc::new(std::mem::replace(&mut self.open, next)));
@@ -195,19 +195,19 @@ impl Memtable {
     }
 
     /// Returns the newest batch that can be flushed.
-    pub fn newest_closed(&self) -> Option<Arc<MemtableBatch>> {
+    pub(crate) fn newest_closed(&self) -> Option<Arc<MemtableBatch>> {
         self.closed.back().cloned()
     }
 
     /// Returns the index of the last log entry in the oldest batch that can be flushed.
-    pub fn oldest_closed_index(&self) -> Option<u64> {
+    pub(crate) fn oldest_closed_index(&self) -> Option<u64> {
         self.closed.front().map(|batch| batch.last_index())
     }
 
     /// Returns the oldest closed batches for one flush: about `bytes`, up to log entry `until`.
     ///
     /// Returns at least one batch if there is one.
-    pub fn flush_group(&self, bytes: i64, until: u64) -> Vec<Arc<MemtableBatch>> {
+    pub(crate) fn flush_group(&self, bytes: i64, until: u64) -> Vec<Arc<MemtableBatch>> {
         let mut room = bytes;
         let mut group: Vec<Arc<MemtableBatch>> = Vec::new();
         for batch in self.closed.iter().take_while(|batch| batch.last_index() <= until) {
@@ -221,7 +221,7 @@ impl Memtable {
     }
 
     /// Removes batches that are in the tree now. Returns the memory that they took.
-    pub fn remove_flushed(&mut self, group: &[Arc<MemtableBatch>]) -> MemoryUse {
+    pub(crate) fn remove_flushed(&mut self, group: &[Arc<MemtableBatch>]) -> MemoryUse {
         let mut freed = MemoryUse::default();
         for batch in group {
             let oldest = self.closed.pop_front();

@@ -34,7 +34,7 @@ const HEADER_BYTES: usize = 16 + Version::BYTES + 4;
 
 impl AppliedRequest {
     /// Appends the encoded request to `out`: id, version, `u32` length and bytes of the response.
-    pub fn encode(&self, out: &mut Vec<u8>) {
+    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.id.0);
         out.extend_from_slice(&self.version.to_bytes());
         let length = u32::try_from(self.response.len()).expect("responses are below 4 GiB");
@@ -43,12 +43,12 @@ impl AppliedRequest {
     }
 
     /// Returns the size of the encoded request in bytes.
-    pub fn encoded_bytes(&self) -> usize {
+    pub(crate) fn encoded_bytes(&self) -> usize {
         HEADER_BYTES + self.response.len()
     }
 
     /// Decodes the first request in `bytes` and removes it there; `None` if it is incomplete.
-    pub fn decode(bytes: &mut Bytes) -> Option<Self> {
+    pub(crate) fn decode(bytes: &mut Bytes) -> Option<Self> {
         let length = u32::from_be_bytes(bytes.get(HEADER_BYTES - 4..HEADER_BYTES)?.try_into().ok()?) as usize;
         if bytes.len() < HEADER_BYTES + length {
             return None;
@@ -82,7 +82,7 @@ impl DedupStart {
     ///
     /// # Errors
     /// [`StorageError::Damaged`] if they are impossible.
-    pub fn check(self) -> Result<Self, StorageError> {
+    pub(crate) fn check(self) -> Result<Self, StorageError> {
         if self.first < Self::LIMIT && self.evicted_index < Self::LIMIT {
             return Ok(self);
         }
@@ -104,12 +104,12 @@ pub(crate) struct RequestDedup {
 
 impl RequestDedup {
     /// Creates an empty queue that continues after the evicted requests before `start`.
-    pub fn starting_at(start: DedupStart) -> Self {
+    pub(crate) fn starting_at(start: DedupStart) -> Self {
         Self { hash: start.evicted_hash, start, ..Self::default() }
     }
 
     /// Returns the applied request with this id, unless it was evicted.
-    pub fn find(&self, id: RequestId) -> Option<&AppliedRequest> {
+    pub(crate) fn find(&self, id: RequestId) -> Option<&AppliedRequest> {
         if Safety::RequestDedup.is_off() {
             return None;
         }
@@ -118,7 +118,7 @@ impl RequestDedup {
     }
 
     /// Adds an applied request and evicts the oldest ones beyond the limits. Returns its number.
-    pub fn insert(&mut self, request: AppliedRequest) -> u64 {
+    pub(crate) fn insert(&mut self, request: AppliedRequest) -> u64 {
         let number = self.next_number();
         self.hash = extend_hash(&self.hash, &request);
         self.response_bytes += request.response.len();
@@ -143,7 +143,7 @@ impl RequestDedup {
     }
 
     /// Returns the log index of the oldest remembered request; 0 if none was ever evicted.
-    pub fn oldest_index(&self) -> u64 {
+    pub(crate) fn oldest_index(&self) -> u64 {
         match self.requests.front() {
             _ if self.start.first == 0 => 0,
             Some(oldest) => oldest.version.index,
@@ -152,22 +152,22 @@ impl RequestDedup {
     }
 
     /// Returns the position of the oldest remembered request.
-    pub fn start(&self) -> DedupStart {
+    pub(crate) fn start(&self) -> DedupStart {
         self.start
     }
 
     /// Returns the running hash over all requests ever applied.
-    pub fn hash(&self) -> [u8; 32] {
+    pub(crate) fn hash(&self) -> [u8; 32] {
         self.hash
     }
 
     /// Returns the number that the next applied request gets.
-    pub fn next_number(&self) -> u64 {
+    pub(crate) fn next_number(&self) -> u64 {
         self.start.first + self.requests.len() as u64
     }
 
     /// Returns the remembered requests, oldest first.
-    pub fn requests(&self) -> &VecDeque<AppliedRequest> {
+    pub(crate) fn requests(&self) -> &VecDeque<AppliedRequest> {
         &self.requests
     }
 
@@ -175,7 +175,7 @@ impl RequestDedup {
     ///
     /// # Errors
     /// [`StorageError::Damaged`] if they differ.
-    pub fn verify(&self, hash: &[u8; 32], next_number: u64) -> Result<(), StorageError> {
+    pub(crate) fn verify(&self, hash: &[u8; 32], next_number: u64) -> Result<(), StorageError> {
         if &self.hash == hash && self.next_number() == next_number {
             Ok(())
         } else {

@@ -65,7 +65,7 @@ pub(crate) struct Folder {
 
 impl Row {
     /// Returns the version of the record, or of the folder's list of children.
-    pub fn version(&self) -> Version {
+    pub(crate) fn version(&self) -> Version {
         match self {
             Row::Record(record) => record.version,
             Row::Folder(folder) => folder.version,
@@ -73,7 +73,7 @@ impl Row {
     }
 
     /// Copies the row, so that it does not keep its whole log entry in memory.
-    pub fn to_owned_memory(&self) -> Self {
+    pub(crate) fn to_owned_memory(&self) -> Self {
         match self {
             Row::Record(record) => {
                 let value = Bytes::copy_from_slice(&record.value);
@@ -84,7 +84,7 @@ impl Row {
     }
 
     /// Returns the approximate memory of a row and its key, in bytes.
-    pub fn weight(key: &[u8], row: Option<&Row>) -> usize {
+    pub(crate) fn weight(key: &[u8], row: Option<&Row>) -> usize {
         let value = match row {
             Some(Row::Record(record)) => record.value.len(),
             _ => 0,

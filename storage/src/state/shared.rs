@@ -92,12 +92,12 @@ pub(crate) struct UndoLog {
 
 impl UndoLog {
     /// Creates an empty undo log.
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self { rows: BTreeMap::new(), bytes: 0, overflowed: false }
     }
 
     /// Records the old value of a row, unless the log already has an older one.
-    pub fn record(&mut self, key: &[u8], before: Option<&Row>) {
+    pub(crate) fn record(&mut self, key: &[u8], before: Option<&Row>) {
         if self.overflowed || self.rows.contains_key(key) {
             return;
         }
@@ -110,7 +110,7 @@ impl UndoLog {
     }
 
     /// Returns the old values of the changed rows in key order; `None` for new rows.
-    pub fn into_rows(self) -> impl Iterator<Item = (Bytes, Option<Row>)> {
+    pub(crate) fn into_rows(self) -> impl Iterator<Item = (Bytes, Option<Row>)> {
         self.rows.into_iter()
     }
 }
@@ -127,7 +127,7 @@ pub(crate) struct NewState {
 
 impl SharedState {
     /// Creates the shared state from what was found on the disk.
-    pub fn new(dir: &DataDir, trees: StateDir, opened: OpenedState) -> Self {
+    pub(crate) fn new(dir: &DataDir, trees: StateDir, opened: OpenedState) -> Self {
         let OpenedState { tree, meta, dedup, request_rows } = opened;
         let applied = meta.end.applied.clone();
         let checkpoint = meta.checkpoints.back().copied();
@@ -153,7 +153,7 @@ impl SharedState {
     }
 
     /// Returns an error if an earlier failure has stopped the state.
-    pub fn ensure_running(&self) -> Result<(), StorageError> {
+    pub(crate) fn ensure_running(&self) -> Result<(), StorageError> {
         match &*self.failure.lock() {
             Some(first) => Err(StorageError::Stopped { first: first.clone() }),
             None => Ok(()),
@@ -161,7 +161,7 @@ impl SharedState {
     }
 
     /// Stops the state after a failure and wakes all waiting callers.
-    pub fn fail(&self, error: &StorageError) {
+    pub(crate) fn fail(&self, error: &StorageError) {
         {
             let mut failure = self.failure.lock();
             if failure.is_some() {
@@ -175,7 +175,7 @@ impl SharedState {
     }
 
     /// Stops the state if a read found damage, because more of the disk may be damaged.
-    pub fn stop_if_damaged<T>(&self, read: Result<T, StorageError>) -> Result<T, StorageError> {
+    pub(crate) fn stop_if_damaged<T>(&self, read: Result<T, StorageError>) -> Result<T, StorageError> {
         if let Err(error) = &read
             && error.is_damage()
         {
@@ -187,7 +187,7 @@ impl SharedState {
     /// Moves the rows of a flushed batch to the row cache, because new rows are often read soon.
     ///
     /// The caller holds the view's lock and removes the same rows from the memtable.
-    pub fn cache_flushed(&self, view: &mut ReadView, batch: &MemtableBatch) {
+    pub(crate) fn cache_flushed(&self, view: &mut ReadView, batch: &MemtableBatch) {
         view.commits += 1;
         for (key, ChangedRow { row, .. }) in &batch.rows {
             let bytes = Row::weight(key, row.as_ref());
@@ -201,13 +201,13 @@ impl SharedState {
     /// Returns the highest log index that is on the disk.
     ///
     /// Without a log it returns the highest possible index.
-    pub fn durable_log(&self) -> u64 {
+    pub(crate) fn durable_log(&self) -> u64 {
         let durable = self.durable_log.read().clone();
         durable.map_or(u64::MAX, |durable| durable())
     }
 
     /// Returns the observer of state changes, if one is set.
-    pub fn observer(&self) -> Option<Arc<dyn Observer>> {
+    pub(crate) fn observer(&self) -> Option<Arc<dyn Observer>> {
         self.observer.read().clone()
     }
 
@@ -218,7 +218,7 @@ impl SharedState {
     /// # Errors
     /// [`StorageError::Full`] if there was no room: nothing was changed. After any other error the
     /// caller must stop the state, because the next start may open either one.
-    pub fn replace(&self, new: NewState) -> Result<(), StorageError> {
+    pub(crate) fn replace(&self, new: NewState) -> Result<(), StorageError> {
         let NewState { tree, sum, dedup, applied } = new;
         let mut flushed = self.flushed.lock();
         let end = BatchEnd {
@@ -259,7 +259,7 @@ impl SharedState {
 #[cfg(test)]
 impl SharedState {
     /// Returns the cached row; `Some(None)` if there is no such row, `None` if it is not cached.
-    pub fn cached(&self, key: &[u8]) -> Option<Option<Row>> {
+    pub(crate) fn cached(&self, key: &[u8]) -> Option<Option<Row>> {
         self.cache.get(key)
     }
 }

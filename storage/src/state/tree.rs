@@ -77,7 +77,7 @@ impl Tree {
     ///
     /// # Errors
     /// [`StorageError::Damaged`] if one of its files is missing or cannot be read.
-    pub fn open(
+    pub(crate) fn open(
         dir: &Path,
         cache: &Arc<Cache>,
         meter: &Arc<SyncMeter>,
@@ -110,17 +110,17 @@ impl Tree {
     }
 
     /// Returns the directory with the files of the tree.
-    pub fn dir(&self) -> &Path {
+    pub(crate) fn dir(&self) -> &Path {
         &self.dir
     }
 
     /// Returns the value of a key; `None` if the tree does not have it.
-    pub fn get(&self, key: &[u8]) -> Result<Option<Slice>, StorageError> {
+    pub(crate) fn get(&self, key: &[u8]) -> Result<Option<Slice>, StorageError> {
         catch_damage(&self.dir, || self.tree.get(key, NEWEST).map_err(|e| self.error("read", e)))
     }
 
     /// Returns the keys in `[from, end)` with their values, as of this call.
-    pub fn range(
+    pub(crate) fn range(
         &self,
         from: &[u8],
         end: Option<&[u8]>,
@@ -140,7 +140,7 @@ impl Tree {
     }
 
     /// Returns a point-in-time view of the rows whose keys start with one of `areas`.
-    pub fn snapshot(&self, areas: &'static [u8]) -> Result<TreeSnapshot, StorageError> {
+    pub(crate) fn snapshot(&self, areas: &'static [u8]) -> Result<TreeSnapshot, StorageError> {
         let version = self.tree.current_version();
         let runs = version.iter_levels().flat_map(|level| level.iter()).map(|run| run.to_vec());
         TreeSnapshot::new(&self.dir, areas, runs)
@@ -152,7 +152,7 @@ impl Tree {
     /// [`StorageError::Full`] if there was no room: the tree is unchanged, and the commit can be
     /// repeated. After any other failure every later call fails, because the kernel reports a page
     /// that it could not write only once, drops it, and lets the next sync succeed.
-    pub fn commit(&self, batch: WriteBatch) -> Result<(), StorageError> {
+    pub(crate) fn commit(&self, batch: WriteBatch) -> Result<(), StorageError> {
         self.ensure_running()?;
         let sequence = self.sequence.next();
         let changes = batch.into_iter().map(|(key, value)| {
@@ -175,7 +175,7 @@ impl Tree {
     }
 
     /// Returns the number of files that are not compacted into the sorted levels yet.
-    pub fn uncompacted_files(&self) -> usize {
+    pub(crate) fn uncompacted_files(&self) -> usize {
         self.tree.level_table_count(0).unwrap_or(0)
     }
 
@@ -184,7 +184,7 @@ impl Tree {
     /// # Errors
     /// [`StorageError::Full`] if there was no room: the tree is unchanged, and later calls may
     /// succeed.
-    pub fn merge(&self) -> Result<(), StorageError> {
+    pub(crate) fn merge(&self) -> Result<(), StorageError> {
         let strategy =
             Leveled::default().with_l0_threshold(UNSORTED_TABLES).with_table_target_size(TABLE_BYTES);
         let strategy = Arc::new(strategy);

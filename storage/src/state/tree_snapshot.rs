@@ -28,7 +28,7 @@ impl TreeSnapshot {
     /// Opens a view of the rows whose keys start with one of `areas`.
     ///
     /// `runs` are the sorted runs of files of the tree in `dir`.
-    pub fn new(
+    pub(crate) fn new(
         dir: &Path,
         areas: &'static [u8],
         runs: impl Iterator<Item = Vec<Table>>,
@@ -48,7 +48,11 @@ impl TreeSnapshot {
     ///
     /// # Errors
     /// [`StorageError::Damaged`] if a file cannot be read.
-    pub fn next(&mut self, max_rows: usize, max_bytes: usize) -> Result<Vec<(Slice, Slice)>, StorageError> {
+    pub(crate) fn next(
+        &mut self,
+        max_rows: usize,
+        max_bytes: usize,
+    ) -> Result<Vec<(Slice, Slice)>, StorageError> {
         let heads = &mut self.heads;
         catch_damage(&self.dir, || {
             let (mut rows, mut bytes) = (Vec::with_capacity(max_rows), 0);

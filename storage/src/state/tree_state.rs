@@ -62,7 +62,7 @@ impl TreeState {
     ///
     /// So the state is not ahead of the log after a crash. Without the function it flushes all
     /// entries.
-    pub fn set_durable_log(&self, durable: Arc<dyn Fn() -> u64 + Send + Sync>) {
+    pub(crate) fn set_durable_log(&self, durable: Arc<dyn Fn() -> u64 + Send + Sync>) {
         *self.shared.durable_log.write() = Some(durable);
     }
 }
