@@ -83,36 +83,24 @@ impl Builder {
             .tempdir()
             .map_err(Error::io("temporary directory"))?;
         let pki = Pki::new(&directory.path().join("tls"))?;
+        let mut cluster =
+            Cluster { binary: self.binary, pki, nodes: Vec::new(), net: None, keys: None, directory };
         let mut configs = Vec::with_capacity(self.nodes);
         for at in 0..self.nodes {
-            let node_id = format!("{}{}", self.name, at + 1);
-            let cluster = ports::free()?;
-            configs.push(NodeConfig {
-                data: directory.path().join(&node_id).join("data"),
-                api: ports::free()?,
-                cluster,
-                cluster_advertised: if self.proxied { ports::free()? } else { cluster },
-                tls: Some(pki.issue(&node_id)?),
-                node_id,
-                retry_join: Vec::new(),
-                log_level: "info".into(),
-                storage_lines: Vec::new(),
-                listener_lines: Vec::new(),
-                lines: Vec::new(),
-                environment: Vec::new(),
-                binary: None,
-            });
+            let mut config = cluster.new_node_config(&format!("{}{}", self.name, at + 1))?;
+            if self.proxied {
+                config.cluster_advertised = ports::free()?;
+            }
+            configs.push(config);
         }
         let apis: Vec<_> = configs.iter().map(|config| config.api).collect();
         for (at, config) in configs.iter_mut().enumerate() {
             let others = apis.iter().enumerate().filter(|(other, _)| *other != at);
-            config.retry_join = others.map(|(_, api)| (*api, pki.ca_file())).collect();
+            config.retry_join = others.map(|(_, api)| (*api, cluster.pki.ca_file())).collect();
             for change in &self.changes {
                 change(at, config);
             }
         }
-        let mut cluster =
-            Cluster { binary: self.binary, pki, nodes: Vec::new(), net: None, keys: None, directory };
         let ends: Vec<_> = configs.iter().map(|config| (config.cluster_advertised, config.cluster)).collect();
         for config in configs {
             cluster.nodes.push(cluster.node(config));
