@@ -7,11 +7,12 @@ use std::{
 
 /// The modules of each layer, from the lowest to the highest. A module may import modules of its
 /// own layer and of lower ones.
-const LAYERS: [&[&str]; 8] = [
+const LAYERS: [&[&str]; 9] = [
     &["secret", "barrier", "seal", "config", "client", "telemetry"],
     &["logical"],
     &["state"],
     &["token", "policy", "lease", "quota", "backup"],
+    &["framework"],
     &["engines", "auth", "audit"],
     &["core"],
     &["api", "node"],

@@ -15,6 +15,7 @@ pub mod client;
 pub mod config;
 pub mod core;
 pub mod engines;
+pub mod framework;
 pub mod lease;
 pub mod logical;
 pub mod node;

@@ -29,7 +29,9 @@ use super::{
 };
 use crate::{
     core::{
-        Core, RequestCompletion, body_limit::has_many_values, context::RequestContext, snapshots::is_upload,
+        Core, RequestCompletion,
+        pipeline::{body_limit::has_many_values, context::RequestContext},
+        sys::cluster::snapshots::is_upload,
     },
     logical::{
         error::ApiError,

@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     config::KeyHolderRestrictions,
-    core::{canonical, context::RequestContext},
+    core::pipeline::{canonical, context::RequestContext},
     logical::{
         error::ApiError,
         fields::parse_bool,

@@ -21,7 +21,7 @@ use crate::{
     backup,
     core::{
         Core,
-        context::{RequestContext, Upload},
+        pipeline::context::{RequestContext, Upload},
     },
     logical::{
         error::ApiError,

@@ -6,7 +6,7 @@ use tempfile::TempDir;
 use super::AllowedDevices;
 use crate::{
     core::{
-        context::RequestContext,
+        pipeline::context::RequestContext,
         test_replica::{ROOT, TestNode, cluster_allowing, request},
     },
     logical::request::{Operation, Request},

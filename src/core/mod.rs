@@ -1,80 +1,23 @@
-//! The request pipeline, the route table and the endpoints of the vault itself.
+//! The vault of a node: the request pipeline, the endpoints of the vault itself, background work.
 //!
-//! Reading order: [`route`] and [`routes`] (the table of endpoints), [`pipeline`] (the way of a request),
-//! [`authorization`] (its checks), `leader`, `record_locks` and `forward` (requests that run on the
-//! leader). The other modules are endpoints, each with its rows of the route table, and the
-//! leader's background work.
+//! Reading order: [`pipeline`] (the way of a request), `sys` (the endpoints below `sys/` and
+//! `auth/token/`), [`registry`] (all secrets engines and auth methods), `background` (what the
+//! leader does without a request). [`node`] and [`membership`] are what the vault asks of its node.
 
-mod allow_list;
-mod auditing;
-pub mod authorization;
-mod background;
-pub(crate) mod body_limit;
-mod break_glass;
-pub mod canonical;
-mod capabilities;
-pub mod catalog;
+pub(crate) mod background;
 mod cluster_settings;
-mod cluster_tls_keys;
-pub mod context;
-pub mod cors;
-mod engine_requests;
-mod forward;
-mod garbage_collection;
-mod health;
-mod host;
-mod in_flight;
 mod initial_records;
-mod key_rotation;
-mod leader;
-mod leases;
-mod members;
 pub mod membership;
 pub mod node;
-mod openapi;
 pub mod pipeline;
-mod policies;
-mod quotas;
-mod record_locks;
-pub(crate) mod reencrypt;
-mod rekey;
-mod request_metrics;
-pub mod route;
-pub mod routes;
+pub(crate) mod registry;
 mod settings;
-pub mod share_backup;
-mod single_flight;
-pub mod snapshot_auto;
-pub mod snapshots;
-mod sys_info;
-mod sys_mounts;
-mod sys_status;
-mod sys_tools;
-mod token_check;
-mod tokens;
-mod usage_metrics;
-mod wrapping;
+pub(crate) mod sys;
 
-#[cfg(test)]
-mod access_tests;
-#[cfg(test)]
-mod canonical_tests;
-#[cfg(test)]
-mod fuzz_tests;
-#[cfg(test)]
-mod kv_tests;
-#[cfg(test)]
-mod page_tests;
-#[cfg(test)]
-mod restriction_tests;
-#[cfg(test)]
-mod sys_tests;
 #[cfg(test)]
 pub(crate) mod test_replica;
 #[cfg(test)]
 mod tests;
-#[cfg(test)]
-mod token_tests;
 
 use std::sync::Arc;
 
@@ -82,22 +25,24 @@ use keystead_raft::Consensus;
 use keystead_storage::RecordKey;
 use parking_lot::Mutex;
 
-pub(crate) use auditing::RequestCompletion;
-pub use background::Progress;
-pub(crate) use capabilities::{PolicyCheck, canonical_request_path, check_policies};
-pub use initial_records::{initial_writes, root_token_writes};
-pub use settings::Settings;
-pub use sys_status::{API_VERSION, BUILD_DATE, VERSION};
-
+pub(crate) use self::sys::access::{
+    auditing::RequestCompletion,
+    capabilities::{PolicyCheck, canonical_request_path, check_policies},
+};
+pub use self::{
+    background::Progress,
+    initial_records::{initial_writes, root_token_writes},
+    settings::Settings,
+    sys::status::{API_VERSION, BUILD_DATE, VERSION},
+};
 use self::{
+    background::reencrypt::Reencryption,
     cluster_settings::{ALLOW_LIST_PATH, CORS_PATH, CorsConfig},
-    context::MAX_UPLOADS,
-    in_flight::InFlightRequests,
     node::Node,
-    record_locks::RecordLocks,
-    reencrypt::Reencryption,
-    request_metrics::RequestMetrics,
-    single_flight::SingleFlight,
+    pipeline::{
+        context::MAX_UPLOADS, in_flight::InFlightRequests, record_locks::RecordLocks,
+        request_metrics::RequestMetrics, single_flight::SingleFlight,
+    },
 };
 use crate::{
     audit::{AUDIT_PATH, AuditTable, Broker},

@@ -1,9 +1,9 @@
 //! The cubbyhole: secrets of one token. They are deleted with the token, and no other token sees
 //! them.
 
-use super::{ANY_FIELDS, Description, Engine, EngineRequest, list_response, route, to_json_bytes};
 use crate::{
     barrier::MountId,
+    framework::{ANY_FIELDS, Description, Engine, EngineRequest, list_response, route, to_json_bytes},
     logical::{
         error::ApiError,
         path::segments,

@@ -2,9 +2,9 @@
 
 use serde_json::Value;
 
-use super::{ANY_FIELDS, Description, Engine, EngineRequest, list_response, route, to_json_bytes};
 use crate::{
     barrier::MountId,
+    framework::{ANY_FIELDS, Description, Engine, EngineRequest, list_response, route, to_json_bytes},
     logical::{
         error::ApiError,
         path::segments,

@@ -39,7 +39,7 @@ pub enum RequestPathError {
 ///
 /// It is empty for `/v1/` itself.
 ///
-/// Some things have several names, see [`canonical`](crate::core::canonical). A policy must permit
+/// Some things have several names, see [`canonical`](crate::core::pipeline::canonical). A policy must permit
 /// both the canonical path and the path as sent. Everything else uses the canonical path.
 #[derive(Clone, PartialEq, Eq)]
 pub struct RequestPath {

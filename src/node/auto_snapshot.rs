@@ -23,7 +23,7 @@ use crate::{
     core::{
         Core,
         node::Node as _,
-        snapshot_auto::{Schedule, ScheduleStatus, Target},
+        sys::cluster::snapshot_auto::{Schedule, ScheduleStatus, Target},
     },
     logical::error::ApiError,
 };

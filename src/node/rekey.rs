@@ -20,7 +20,7 @@ use super::{
 use crate::{
     core::{
         node::{RekeyRequest, RekeyTarget},
-        share_backup::{self, ShareBackup},
+        sys::seal::share_backup::{self, ShareBackup},
     },
     logical::{error::ApiError, request::new_request_id},
     seal::{EncodedShares, InitParams, NewRootKey, PgpKey, SealConfig, Share, parse_share_holder_keys},

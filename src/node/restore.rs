@@ -30,7 +30,7 @@ use super::{
 use crate::{
     backup::{self, Backup, BackupError, Inspection, KeyRecords},
     barrier::{Barrier, Keyring, MountId},
-    core::{node::RestoreRequest, reencrypt, share_backup},
+    core::{background::reencrypt, node::RestoreRequest, sys::seal::share_backup},
     lease::{REVOCATIONS_PATH, Revocations},
     logical::{error::ApiError, request::new_request_id},
     seal::SealConfig,

@@ -19,7 +19,7 @@ use super::{
 use crate::{
     backup::Inspection,
     barrier::Keyring,
-    core::{context::Upload, node::RestoreRequest},
+    core::{node::RestoreRequest, pipeline::context::Upload},
     logical::error::ApiError,
     seal::SealConfig,
     secret::RootKey,

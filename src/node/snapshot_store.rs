@@ -18,8 +18,8 @@ use object_store::{
 
 use super::snapshot::Archive;
 use crate::core::{
-    context::Upload,
-    snapshot_auto::{S3, Schedule, Target},
+    pipeline::context::Upload,
+    sys::cluster::snapshot_auto::{S3, Schedule, Target},
 };
 
 /// Maximum number of parts of an upload in flight, each of [`PART_BYTES`].

@@ -131,7 +131,7 @@ pub fn most_specific<'q, Q>(
 mod tests {
     use super::*;
     use crate::{
-        core::canonical::canonical_path,
+        core::pipeline::canonical::canonical_path,
         logical::{request::Operation, response::text_to_map},
         state::mounts::MountEntry,
     };

@@ -7,10 +7,12 @@ mod secret_id;
 mod tests;
 
 use self::{role::Role, secret_id::SecretId};
-use super::{AuthMethod, lockout::FailedLogins, login_response, token_params::TOKEN_FIELDS};
 use crate::{
     barrier::MountId,
-    engines::{ANY_FIELDS, Description, Engine, EngineRequest, route},
+    framework::{
+        ANY_FIELDS, AuthMethod, Description, Engine, EngineRequest, lockout::FailedLogins, login_response,
+        route, token_params::TOKEN_FIELDS,
+    },
     logical::{
         client_address::{matches_cidrs, without_host_masks},
         error::ApiError,

@@ -4,13 +4,12 @@ use bincode::{Decode, Encode};
 use serde_json::{Map, Value};
 
 use crate::{
-    auth::{
-        lockout,
-        token_params::{TokenParams, cidrs},
-        userpass::canonical_username,
-    },
+    auth::userpass::canonical_username,
     barrier::MountId,
-    engines::{EngineRequest, list_response},
+    framework::{
+        EngineRequest, list_response, lockout,
+        token_params::{TokenParams, cidrs},
+    },
     logical::{
         codec, error::ApiError, fields::Fields, request::new_request_id, response::ResponseBody, uuid,
     },

@@ -11,10 +11,9 @@ use serde_json::{Map, Value, json};
 
 use super::role::{Role, role_in_path};
 use crate::{
-    auth::token_params::cidrs,
     barrier::MountId,
     config::IpRange,
-    engines::{EngineRequest, list_response},
+    framework::{EngineRequest, list_response, token_params::cidrs},
     lease::{Lease, due_minute, due_path},
     logical::{
         client_address::matches_cidrs,

@@ -18,10 +18,12 @@ use serde_json::{Map, Value};
 use x509_parser::prelude::{CertificateRevocationList, FromDer, X509Certificate};
 
 use self::role::{Role, common_name, extension_texts};
-use super::{AuthMethod, login_response, token_params::TOKEN_FIELDS};
 use crate::{
     barrier::MountId,
-    engines::{Description, Engine, EngineRequest, list_response, route},
+    framework::{
+        AuthMethod, Description, Engine, EngineRequest, list_response, login_response, route,
+        token_params::TOKEN_FIELDS,
+    },
     logical::{
         client_address::matches_cidrs,
         codec,

@@ -10,9 +10,11 @@ use x509_parser::{
 };
 
 use crate::{
-    auth::token_params::{TOKEN_FIELDS, TokenParams},
     barrier::MountId,
-    engines::{EngineRequest, list_response},
+    framework::{
+        EngineRequest, list_response,
+        token_params::{TOKEN_FIELDS, TokenParams},
+    },
     logical::{codec, error::ApiError, fields::Fields, glob::glob_matches, response::ResponseBody},
     state::transaction::{Transaction, kind},
 };

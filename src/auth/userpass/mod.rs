@@ -8,15 +8,14 @@ mod tests;
 use bincode::{Decode, Encode};
 use serde_json::Map;
 
-use super::{
-    AuthMethod,
-    lockout::{self, FailedLogins},
-    login_response,
-    token_params::{TOKEN_FIELDS, TokenParams},
-};
 use crate::{
     barrier::MountId,
-    engines::{Description, Engine, EngineRequest, list_response, route},
+    framework::{
+        AuthMethod, Description, Engine, EngineRequest, list_response,
+        lockout::{self, FailedLogins},
+        login_response, route,
+        token_params::{TOKEN_FIELDS, TokenParams},
+    },
     logical::{
         client_address::matches_cidrs,
         codec,

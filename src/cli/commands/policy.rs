@@ -5,12 +5,15 @@ use std::sync::Arc;
 use serde_json::{Map, Value, json};
 
 use super::logical::trim_path;
-use crate::cli::flags::{Flag, Kind};
-use crate::cli::output::{self, Document, Format};
-use crate::cli::{Command, Invocation, Outcome, data};
-use crate::core::{PolicyCheck, canonical_request_path, check_policies};
-use crate::engines::registry;
-use crate::policy::{Acl, Capability, Policy};
+use crate::{
+    cli::{
+        Command, Invocation, Outcome, data,
+        flags::{Flag, Kind},
+        output::{self, Document, Format},
+    },
+    core::{PolicyCheck, canonical_request_path, check_policies, registry},
+    policy::{Acl, Capability, Policy},
+};
 
 /// Definitions of `policy` and its subcommands.
 pub const COMMANDS: &[Command] = &[

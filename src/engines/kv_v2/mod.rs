@@ -5,8 +5,8 @@ mod metadata;
 use serde_json::{Map, Value};
 
 use self::metadata::{Config, Location, Metadata};
-use super::{Description, Engine, EngineRequest, list_response, route, route::dispatch, to_json_bytes};
 use crate::{
+    framework::{Description, Engine, EngineRequest, list_response, route, route::dispatch, to_json_bytes},
     logical::{
         error::ApiError,
         fields::{Fields, integer},

@@ -8,7 +8,7 @@ use super::*;
 use crate::{
     core::{
         Core, Settings,
-        snapshot_auto::{Schedule, ScheduleStatus, Target},
+        sys::cluster::snapshot_auto::{Schedule, ScheduleStatus, Target},
     },
     logical::{
         path::RequestPath,

@@ -26,7 +26,7 @@ use crate::{
     core::{
         Core, Settings,
         node::{RekeyRequest, RekeyTarget},
-        share_backup::ShareBackup,
+        sys::seal::share_backup::ShareBackup,
         test_replica,
     },
     logical::request::Operation,

@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::common::{one_node, ready_cluster};
 use bytes::Bytes;
 use keystead::{
-    core::{
+    core::pipeline::{
         route::{Access, Action, Route, RunsOn},
         routes::{self, ENGINE_ROUTES},
     },

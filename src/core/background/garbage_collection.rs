@@ -1,0 +1,108 @@
+//! Deletes records that nothing refers to any more: those of removed mounts, and those that engines
+//! no longer need.
+
+use std::sync::Arc;
+
+use keystead_raft::ProposeOutcome;
+use keystead_storage::{
+    Child, EncryptedState, FolderKey, MAX_OPERATIONS, RecordKey, Txn, Write, operation_count,
+};
+
+use super::{Progress, into_entry};
+use crate::{
+    barrier::MountId,
+    core::{Core, registry},
+    logical::error::ApiError,
+    state::{
+        mounts::MountTable,
+        transaction::{Transaction, storage_error},
+    },
+};
+
+/// Maximum number of records that one step deletes.
+const BATCH: usize = 200;
+
+impl Core {
+    /// Deletes some records that nothing refers to any more, as one log entry.
+    ///
+    /// # Errors
+    /// As [`Core::background_step`].
+    pub async fn garbage_collection_step(&self) -> Result<Progress, ApiError> {
+        let (unsealed, replica) = self.open()?;
+        let state = replica.state();
+        let mut txn =
+            Transaction::new(Arc::clone(&unsealed.barrier), Arc::clone(&state), replica.cluster_time_ms());
+        let mut table = MountTable::load(&mut txn)?;
+        let entry = if table.delete_expired(txn.now_ms()) {
+            table.store(&mut txn)?;
+            into_entry(txn)?
+        } else if let Some(&mount) = table.deleted.first() {
+            let records = some_records(&*state, mount)?;
+            if records.is_empty() {
+                table.deleted.remove(0);
+                table.store(&mut txn)?;
+                into_entry(txn)?
+            } else {
+                // No checks: every write depends on the mount table, so nothing can be written
+                // below a removed mount.
+                bounded_deletes(records)
+            }
+        } else {
+            let mut found = false;
+            for mount in &table.mounts {
+                found = match registry::engine(mount) {
+                    Some(engine) => engine.collect_garbage(mount, &mut txn)?,
+                    None => false,
+                };
+                if found {
+                    break;
+                }
+            }
+            if !found {
+                return Ok(Progress::Done);
+            }
+            into_entry(txn)?
+        };
+        match self.propose_locked(&*replica, entry).await {
+            Ok(ProposeOutcome::Applied(_) | ProposeOutcome::Duplicate { .. }) => Ok(Progress::More),
+            // A record was changed meanwhile. The next step tries again.
+            Ok(ProposeOutcome::Conflict { .. }) => Ok(Progress::More),
+            Err(error) => Err(ApiError::Busy(error.to_string())),
+        }
+    }
+}
+
+/// Up to [`BATCH`] records below a mount, depth first.
+fn some_records(state: &dyn EncryptedState, mount: MountId) -> Result<Vec<RecordKey>, ApiError> {
+    let mut records = Vec::new();
+    let mut folders = vec![FolderKey::root(mount.0)];
+    let invalid = |error| ApiError::internal("walking a removed mount", &error);
+    while let Some(folder) = folders.pop() {
+        let children = state.children(&folder, None, BATCH).map_err(|error| storage_error(&error))?;
+        for Child { segment, folder: is_folder } in children {
+            if is_folder {
+                folders.push(folder.folder(&segment).map_err(invalid)?);
+            } else {
+                records.push(folder.child(&segment).map_err(invalid)?);
+            }
+        }
+        if records.len() >= BATCH {
+            break;
+        }
+    }
+    records.truncate(BATCH);
+    Ok(records)
+}
+
+/// An entry with as many deletions as it may hold. Empty folders are deleted with their last
+/// record, and count.
+fn bounded_deletes(mut records: Vec<RecordKey>) -> Txn {
+    loop {
+        let writes = records.iter().map(|key| Write::Delete { key: key.clone() }).collect();
+        let entry = Txn { writes, ..Txn::default() };
+        if operation_count(&entry) <= MAX_OPERATIONS || records.len() == 1 {
+            return entry;
+        }
+        records.truncate(records.len() / 2);
+    }
+}

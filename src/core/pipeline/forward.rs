@@ -1,0 +1,157 @@
+//! Sends a request to the leader, and to the next one if the connection is lost.
+//!
+//! Every attempt has the same id, so the request is executed at most once.
+
+use std::{sync::Arc, time::Duration};
+
+use bincode::{Decode, Encode};
+use bytes::Bytes;
+use keystead_raft::ForwardError;
+use tokio::time::Instant;
+
+use super::{context::RequestContext, route::Route, routes, single_flight::LeaderOutcome, wait_for_leader};
+use crate::{
+    core::Core,
+    logical::{
+        codec,
+        error::ApiError,
+        request::Request,
+        response::{Response, ResponseBody},
+    },
+};
+
+/// Time for which a leader that lost its quorum looks for the outcome of a write.
+/// If its process was only suspended, it finds the next leader in this time.
+const WAIT_WITHOUT_QUORUM: Duration = Duration::from_secs(1);
+
+/// The reply to a node that has forwarded a request.
+#[derive(Encode, Decode)]
+enum ForwardReply {
+    /// An encoded [`Response`].
+    Answered(Vec<u8>),
+    NotLeader,
+    Unknown,
+}
+
+impl Core {
+    /// Runs a request on the leader, and on the next one if leadership changes.
+    ///
+    /// # Errors
+    /// [`ApiError::NoLeader`] if no leader was found in time and nothing was executed.
+    /// [`ApiError::OutcomeUnknown`] if the request may have been executed.
+    pub(in crate::core) async fn run_on_leader(
+        self: &Arc<Self>,
+        mut request: Request,
+        context: &Arc<RequestContext>,
+        route: &Route,
+    ) -> Result<ResponseBody, ApiError> {
+        let (_, replica) = self.open()?;
+        request.base_index = replica.state().applied().log_id.map_or(0, |id| id.index);
+        let mut request = Arc::new(request);
+        let mut context = Arc::clone(context);
+        let mut deadline = Instant::now() + self.settings.election_wait;
+        loop {
+            let (_, replica) = match self.open() {
+                Ok(open) => open,
+                Err(_) if request.retry => return Err(ApiError::OutcomeUnknown),
+                Err(error) => return Err(error),
+            };
+            let leadership = replica.leadership().borrow().clone();
+            let outcome = match leadership.leader {
+                _ if leadership.is_self => {
+                    self.run_as_leader(Arc::clone(&request), Arc::clone(&context), route).await
+                }
+                Some(leader) if request.no_forward => {
+                    let location = format!("{}{}", leader.api_addr.trim_end_matches('/'), request.uri);
+                    return Ok(ResponseBody::Redirect { location });
+                }
+                Some(_) => {
+                    let frame = Bytes::from(request.encode()?);
+                    match replica.forward(frame, self.settings.forward_deadline).await {
+                        Ok(reply) => decode_reply(&reply)?,
+                        Err(ForwardError::Lost(_)) => LeaderOutcome::Unknown,
+                        Err(ForwardError::NoLeader | ForwardError::NotSent(_) | ForwardError::Refused(_)) => {
+                            LeaderOutcome::NotLeader
+                        }
+                    }
+                }
+                None => LeaderOutcome::NotLeader,
+            };
+            match outcome {
+                // This attempt did nothing, but an earlier one may have executed the request.
+                LeaderOutcome::Answered(Err(error)) if request.retry && error.is_safe_to_retry() => {}
+                LeaderOutcome::Answered(result) => return result,
+                LeaderOutcome::NotLeader => {}
+                LeaderOutcome::Unknown => {
+                    metrics::counter!("keystead_core_unknown_outcomes_total").increment(1);
+                    if !request.retry {
+                        let isolated = leadership.is_self
+                            && replica.leadership().borrow().has_lost_quorum(leadership.term);
+                        let wait = if isolated { WAIT_WITHOUT_QUORUM } else { self.settings.unknown_wait };
+                        deadline = Instant::now() + wait;
+                        request = Arc::new(as_retry(&request)?);
+                        context = Arc::default();
+                    }
+                }
+            }
+            let leaderless = request.retry && replica.leadership().borrow().is_leaderless();
+            if leaderless || Instant::now() >= deadline {
+                let unknown = request.retry && request.operation.writes();
+                return Err(if unknown { ApiError::OutcomeUnknown } else { ApiError::NoLeader });
+            }
+            wait_for_leader(&*replica, deadline).await;
+        }
+    }
+
+    /// Handles a request that the node `peer` has forwarded. Returns an encoded [`ForwardReply`].
+    ///
+    /// # Cancel safety
+    /// The request continues on the runtime of the vault.
+    pub async fn handle_forwarded(self: &Arc<Self>, frame: Bytes, peer: &str) -> Bytes {
+        let (core, peer) = (Arc::clone(self), peer.to_owned());
+        let reply = self.runtime.spawn(async move { core.execute_forwarded(&frame, &peer).await }).await;
+        // After a panic, or if the response cannot be encoded, the request may have been executed.
+        let reply = reply.unwrap_or(ForwardReply::Unknown);
+        Bytes::from(codec::encode(&reply).unwrap_or_default())
+    }
+
+    async fn execute_forwarded(self: &Arc<Self>, frame: &[u8], peer: &str) -> ForwardReply {
+        let reply = match Request::decode(frame) {
+            Ok(mut request) => {
+                self.resolve_path(&mut request);
+                let id = request.id;
+                let route = routes::find_for(&request);
+                match self.run_as_leader(Arc::new(request), Arc::default(), &route).await {
+                    LeaderOutcome::Answered(result) => {
+                        Response { id, result }.encode().map(ForwardReply::Answered)
+                    }
+                    LeaderOutcome::NotLeader => Ok(ForwardReply::NotLeader),
+                    LeaderOutcome::Unknown => Ok(ForwardReply::Unknown),
+                }
+            }
+            Err(error) => {
+                tracing::warn!(peer, "a forwarded request could not be read");
+                let response = Response { id: keystead_storage::RequestId::NONE, result: Err(error) };
+                response.encode().map(ForwardReply::Answered)
+            }
+        };
+        reply.unwrap_or(ForwardReply::Unknown)
+    }
+}
+
+/// Copies a request that may have been executed, for the next attempt.
+fn as_retry(request: &Request) -> Result<Request, ApiError> {
+    let mut retry = Request::decode(&request.encode()?)?;
+    retry.path.clone_from(&request.path);
+    retry.retry = true;
+    Ok(retry)
+}
+
+fn decode_reply(reply: &[u8]) -> Result<LeaderOutcome, ApiError> {
+    match codec::decode(reply) {
+        Ok(ForwardReply::Answered(bytes)) => Ok(LeaderOutcome::Answered(Response::decode(&bytes)?.result)),
+        Ok(ForwardReply::NotLeader) => Ok(LeaderOutcome::NotLeader),
+        // The leader may have executed the request before it sent a reply that cannot be decoded.
+        Ok(ForwardReply::Unknown) | Err(_) => Ok(LeaderOutcome::Unknown),
+    }
+}

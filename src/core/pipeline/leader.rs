@@ -1,0 +1,313 @@
+//! Requests on the leader: run, lock, propose.
+//!
+//! The first run of a request shows what it reads and writes. If no other request has locked those
+//! records, its transaction is proposed at once. Otherwise it waits for the locks and runs again.
+//! So no endpoint has to know which requests it could conflict with.
+
+use std::sync::Arc;
+
+use keystead_raft::{Consensus, ProposeError, ProposeOutcome};
+
+use super::{
+    MAX_RERUNS,
+    authorization::{UncheckedCall, UseLimit},
+    context::RequestContext,
+    route::{Action, NodeFn, Route, TxnFn},
+    single_flight::LeaderOutcome,
+};
+use crate::{
+    core::Core,
+    logical::{
+        error::ApiError,
+        request::{Operation, Request},
+        response::{Response, ResponseBody},
+    },
+    state::{
+        blocking::blocking_if,
+        transaction::{ListingPermit, Transaction, open_response},
+    },
+    token::Unsealed,
+};
+
+impl Core {
+    /// Runs a request if this node is the leader.
+    ///
+    /// If the same request is already in flight, waits for its outcome instead.
+    ///
+    /// # Cancel safety
+    /// The request runs in a task of its own, which holds its locks until the end.
+    pub(in crate::core) async fn run_as_leader(
+        self: &Arc<Self>,
+        request: Arc<Request>,
+        context: Arc<RequestContext>,
+        route: &Route,
+    ) -> LeaderOutcome {
+        let (first, waiter) = self.single_flight.enter(request.id);
+        if let Some(first) = first {
+            let (core, route) = (Arc::clone(self), *route);
+            self.runtime.spawn(async move {
+                let outcome = core
+                    .run_once_as_leader(&request, &context, &route)
+                    .await
+                    .unwrap_or_else(LeaderOutcome::from);
+                if let LeaderOutcome::Answered(result) = &outcome {
+                    core.audit_response(&request, &context, result);
+                }
+                first.finish(outcome);
+            });
+        }
+        match waiter.outcome().await {
+            Some(outcome) => outcome,
+            // The request panicked. It did so before it was proposed, because nothing after that
+            // can panic.
+            None => LeaderOutcome::Answered(Err(ApiError::Internal("internal error".to_owned()))),
+        }
+    }
+
+    async fn run_once_as_leader(
+        self: &Arc<Self>,
+        request: &Request,
+        context: &RequestContext,
+        route: &Route,
+    ) -> Result<LeaderOutcome, ApiError> {
+        // A leader that is being sealed hands its leadership over. The next leader runs the
+        // request.
+        let Ok((unsealed, replica)) = self.open() else { return Ok(LeaderOutcome::NotLeader) };
+        if !replica.leadership().borrow().is_self {
+            return Ok(LeaderOutcome::NotLeader);
+        }
+        if request.retry
+            && let Some(outcome) = stored_outcome(request, &unsealed, &*replica)?
+        {
+            return Ok(outcome);
+        }
+        let run = match route.action {
+            Action::Read(run) | Action::LeaderRead(run) | Action::Write(run) => run,
+            Action::Effect(run) => return self.run_effect(run, request, context, route).await,
+            Action::Local(_) | Action::Node(_) => {
+                tracing::warn!(
+                    route = route.path,
+                    "a peer forwarded a request that it should have handled itself"
+                );
+                return Err(ApiError::UnsupportedOperation { authenticated: false });
+            }
+        };
+        let call = UncheckedCall { core: self, request, context, route, unsealed: &unsealed };
+        run_transaction(&call, run, &*replica).await
+    }
+
+    /// Runs a request that changes the cluster and not the state.
+    async fn run_effect(
+        self: &Arc<Self>,
+        run: NodeFn,
+        request: &Request,
+        context: &RequestContext,
+        route: &Route,
+    ) -> Result<LeaderOutcome, ApiError> {
+        self.authorize_effect(request, context, route).await?;
+        Ok(match run(self, request, context).await {
+            Err(ApiError::NoLeader) => LeaderOutcome::NotLeader,
+            result => {
+                LeaderOutcome::Answered(result.map(|body| body.with_warnings(route.unknown_fields(request))))
+            }
+        })
+    }
+}
+
+/// Runs a request in a transaction until it commits.
+async fn run_transaction(
+    call: &UncheckedCall<'_>,
+    handler: TxnFn,
+    replica: &dyn Consensus,
+) -> Result<LeaderOutcome, ApiError> {
+    let UncheckedCall { core, request, context, unsealed, .. } = *call;
+    let mut ticket = core.record_locks.ticket();
+    let (mut permit, mut prepared) = (None, None);
+    let mut conflicts = 0;
+    while conflicts <= MAX_RERUNS {
+        let mut txn =
+            Transaction::new(Arc::clone(&unsealed.barrier), replica.state(), replica.cluster_time_ms());
+        txn.set_listing_permit(permit.as_ref());
+        txn.set_prepared(prepared.clone())?;
+        let result = blocking_if(request.operation == Operation::List, || {
+            call.run(handler, UseLimit::Counted, &mut txn)
+        });
+        if txn.needs_listing_permit() {
+            ticket.release();
+            permit = Some(ListingPermit::wait(&request.client_address).await?);
+            continue;
+        }
+        if let Some(preparation) = txn.take_preparation() {
+            drop(txn);
+            // An audit device has recorded the request before any work is done for it.
+            context.audit.wait_written().await?;
+            // The first preparation holds no locks. If a write has made its result obsolete, the
+            // next one locks the records that it is based on.
+            let based_on = preparation.records().filter(|_| prepared.is_some());
+            match ticket.lock_or_enqueue(&core.record_locks.lock_set(based_on, [], [])) {
+                true => prepared = Some(Arc::new(preparation.run().await?)),
+                false => ticket.wait().await,
+            }
+            continue;
+        }
+        if result.is_err() {
+            txn.discard_writes();
+        }
+        // A request that changes nothing, such as a refused one, needs locks only after a conflict.
+        let locks = core.record_locks.lock_set(txn.read_records(), txn.read_folders(), txn.written_records());
+        let must_wait = needs_log_entry(request, &txn) && !ticket.lock_or_enqueue(&locks);
+        context.audit.wait_written().await?;
+        if must_wait {
+            drop((txn, result));
+            metrics::counter!("keystead_core_lock_waits_total").increment(1);
+        } else if let Some(outcome) = commit(call, txn, result, replica).await? {
+            return Ok(outcome);
+        } else {
+            // A record changed before it was locked, or by a restore, which takes no locks.
+            metrics::counter!("keystead_core_conflicts_total").increment(1);
+            conflicts += 1;
+            if conflicts > 1 {
+                core.clear_record_caches();
+            }
+            ticket.lock_or_enqueue(&locks);
+        }
+        ticket.wait().await;
+    }
+    tracing::error!(route = call.route.path, "a request kept conflicting although it held its locks");
+    Err(ApiError::Busy("too many conflicting writes; try again".to_owned()))
+}
+
+/// Whether a request has to go through the log.
+///
+/// The response to a retried write does, even if it changes nothing. An earlier attempt may still be
+/// on its way through the network. It has to find its response there, and must not run on a newer
+/// state.
+fn needs_log_entry(request: &Request, txn: &Transaction) -> bool {
+    txn.write_count() > 0 || (request.retry && request.operation.writes())
+}
+
+/// Commits the transaction of a request. `None` if a record that it read has changed.
+async fn commit(
+    call: &UncheckedCall<'_>,
+    mut txn: Transaction,
+    result: Result<ResponseBody, ApiError>,
+    replica: &dyn Consensus,
+) -> Result<Option<LeaderOutcome>, ApiError> {
+    let UncheckedCall { request, context, unsealed, .. } = *call;
+    if needs_log_entry(request, &txn) {
+        if txn.write_count() > 0 {
+            check_disk_space(request.operation, &txn, replica)?;
+        }
+        let response = Response { id: request.id, result };
+        let _guards = txn.take_guards();
+        let entry = txn.into_entry(request.id, &response)?;
+        let outcome = replica.propose(entry).await;
+        if let Ok(ProposeOutcome::Applied(version) | ProposeOutcome::Duplicate { version, .. }) = &outcome {
+            context.audit.set_log_index(version.index);
+        }
+        return leader_outcome(outcome, response, unsealed);
+    }
+    // Without writes no log entry proves that the reads were up to date. A read barrier after
+    // them does: what has not changed until then was true when the leader passed the barrier.
+    let Ok(barrier) = replica.read_barrier().await else { return Ok(Some(LeaderOutcome::NotLeader)) };
+    if !txn.reads_are_current()? {
+        return Ok(None);
+    }
+    if !replica.confirm_read(&barrier) {
+        return Ok(Some(LeaderOutcome::NotLeader));
+    }
+    Ok(Some(LeaderOutcome::Answered(result)))
+}
+
+/// Refuses writes that need disk space while a disk is almost full.
+fn check_disk_space(
+    operation: Operation,
+    txn: &Transaction,
+    replica: &dyn Consensus,
+) -> Result<(), ApiError> {
+    let Some(shortage) = replica.disk_shortage() else { return Ok(()) };
+    if shortage.accepts_deletes && (operation == Operation::Delete || txn.is_deletion()) {
+        return Ok(());
+    }
+    metrics::counter!("keystead_core_writes_refused_disk_full_total").increment(1);
+    Err(ApiError::DiskFull(shortage.to_string()))
+}
+
+/// The outcome of an earlier attempt at the same request, if the state has it.
+fn stored_outcome(
+    request: &Request,
+    unsealed: &Unsealed,
+    replica: &dyn Consensus,
+) -> Result<Option<LeaderOutcome>, ApiError> {
+    let state = replica.state();
+    // The floor is read first. An id that is evicted between the two reads would otherwise seem
+    // never applied.
+    let floor = state.oldest_request_index();
+    if let Some((_, sealed)) = state.request(request.id) {
+        let response = open_response(&unsealed.barrier, request.id, &sealed)?;
+        return Ok(Some(LeaderOutcome::Answered(response.result)));
+    }
+    let floor = floor.max(state.oldest_request_index());
+    Ok((request.base_index < floor).then_some(LeaderOutcome::Answered(Err(ApiError::OutcomeUnknown))))
+}
+
+/// Converts the result of a proposed log entry.
+///
+/// `None` means that the request must run again, because another entry changed a record that it had
+/// read.
+fn leader_outcome(
+    outcome: Result<ProposeOutcome, ProposeError>,
+    response: Response,
+    unsealed: &Unsealed,
+) -> Result<Option<LeaderOutcome>, ApiError> {
+    Ok(Some(match outcome {
+        Ok(ProposeOutcome::Applied(_)) => LeaderOutcome::Answered(response.result),
+        Ok(ProposeOutcome::Duplicate { response: sealed, .. }) => {
+            LeaderOutcome::Answered(open_response(&unsealed.barrier, response.id, &sealed)?.result)
+        }
+        Ok(ProposeOutcome::Conflict { .. }) => return Ok(None),
+        Err(ProposeError::NotLeader | ProposeError::Sealed) => LeaderOutcome::NotLeader,
+        Err(ProposeError::Overloaded) => {
+            ApiError::Busy("too many writes in flight; try again".to_owned()).into()
+        }
+        Err(error @ ProposeError::TooLarge { .. }) => {
+            ApiError::TooLarge(format!("put failed due to value being too large: {error}")).into()
+        }
+        Err(error @ ProposeError::TooManyOperations { .. }) => ApiError::TooLarge(error.to_string()).into(),
+        // Entries that are in flight when replication stops may have been committed.
+        Err(ProposeError::Unknown | ProposeError::Stopped(_)) => LeaderOutcome::Unknown,
+    }))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::{
+        barrier::MountId,
+        core::test_replica::{leader, request},
+        secret::SecretString,
+        state::transaction::record_key,
+    };
+
+    #[tokio::test]
+    async fn refused_request_waits_for_nothing() {
+        let node = leader();
+        let mut write = request(Operation::Update, "secret/data/a", r#"{"data":{}}"#);
+        let (unsealed, _) = node.core.open().unwrap();
+        let mounts = record_key(&unsealed.barrier, MountId::VAULT, &["mounts"]).unwrap();
+        let mut ticket = node.core.record_locks.ticket();
+        assert!(ticket.lock_or_enqueue(&node.core.record_locks.lock_set([&mounts], [], [&mounts])));
+        write.token = Some(SecretString::new("invalid".to_owned()));
+        let refused = tokio::time::timeout(Duration::from_secs(10), node.core.handle(write)).await;
+        assert!(refused.expect("it does not wait").result.is_err());
+
+        let mut asked = request(Operation::Read, "sys/ha/safe-to-stop", "{}");
+        asked.token = None;
+        assert!(node.core.handle(asked).await.result.is_err());
+        assert_eq!(*node.node.heard.lock(), 0);
+        node.read("sys/ha/safe-to-stop").await.unwrap();
+        assert_eq!(*node.node.heard.lock(), 1);
+    }
+}

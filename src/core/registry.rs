@@ -1,0 +1,198 @@
+//! All secrets engines and auth methods, and how to find the one that serves a mount.
+
+use super::sys::mount_settings;
+use crate::{
+    auth,
+    barrier::MountId,
+    engines::{cubbyhole::Cubbyhole, kv_v1::KvV1, kv_v2::KvV2},
+    framework::{AuthMethod, Engine, EngineRoute, route},
+    logical::{error::ApiError, request::Operation},
+    state::{
+        mounts::{MountEntry, MountTable},
+        transaction::Transaction,
+    },
+};
+
+/// All secrets engines.
+pub const ENGINES: &[&dyn Engine] = &[&Cubbyhole, &KvV1, &KvV2];
+
+/// All auth methods except `token`.
+pub const AUTH_METHODS: &[&dyn AuthMethod] =
+    &[&auth::approle::AppRole, &auth::cert::Cert, &auth::userpass::Userpass];
+
+/// Mounts that exist from the start, exactly once.
+const BUILT_IN: [&str; 4] = ["cubbyhole", "identity", "system", "token"];
+
+/// Vault's other secrets engines. An error message names them.
+const MISSING_ENGINES: &str = "ad alicloud aws azure consul database gcp gcpkms keymgmt kmip kubernetes ldap mongodbatlas nomad openldap pki rabbitmq ssh terraform totp transform transit";
+
+/// Vault's other auth methods. An error message names them.
+const MISSING_METHODS: &str =
+    "alicloud aws azure cf gcp github jwt kerberos kubernetes ldap oci oidc okta pcf radius saml";
+
+/// Returns the engine or auth method that serves a mount.
+///
+/// `None` for `sys/`, `identity/` and `auth/token/`.
+pub fn engine(mount: &MountEntry) -> Option<&'static dyn Engine> {
+    match mount.is_auth() {
+        true => auth_method(mount).map(|method| method as &dyn Engine),
+        false => ENGINES.iter().copied().find(|engine| engine.description().name == mount.engine),
+    }
+}
+
+/// Returns the auth method that serves a mount. `None` for other mounts.
+pub fn auth_method(mount: &MountEntry) -> Option<&'static dyn AuthMethod> {
+    let mut methods = AUTH_METHODS.iter().copied().filter(|_| mount.is_auth());
+    methods.find(|method| method.description().name == mount.engine)
+}
+
+/// Returns the routes below a mount.
+pub fn routes(mount: &MountEntry) -> &'static [EngineRoute] {
+    engine(mount).map_or(&[], |engine| engine.description().routes)
+}
+
+/// The route that handles a request to `path` below a mount.
+fn find_route(mount: &MountEntry, path: &str, operation: Operation) -> Option<&'static EngineRoute> {
+    route::find(engine(mount)?.description().routes, path, operation).ok()
+}
+
+/// Whether a request to `path` below a mount is a login, which needs no token.
+pub fn is_login(mount: &MountEntry, path: &str, operation: Operation) -> bool {
+    find_route(mount, path, operation).is_some_and(|route| route.is_login)
+}
+
+/// Returns the text of `path-help` for a mount.
+pub fn help(mount: &MountEntry) -> String {
+    let Some(engine) = engine(mount) else {
+        return "This mount belongs to the server.\n".to_owned();
+    };
+    let description = engine.description();
+    let mut text = format!("{}\n\n## PATHS\n", description.help);
+    for route in description.routes {
+        let path = route.path.replace('{', "<").replace('}', ">").replace('*', "<path>");
+        let operations: Vec<&str> = route.operations.iter().map(|operation| operation.name()).collect();
+        text.push_str(&format!("\n    {path}\n        {}", operations.join(", ")));
+        let fields: Vec<&str> = route.fields.iter().chain(route.common_fields).copied().collect();
+        match fields.as_slice() {
+            [] => {}
+            ["*"] => text.push_str(": any fields"),
+            fields => text.push_str(&format!(": {}", fields.join(", "))),
+        }
+        text.push('\n');
+    }
+    text
+}
+
+/// Returns the engines and methods that clients can enable, as pairs such as `("secret", "kv")`.
+///
+/// They are the contents of the plugin catalog.
+pub fn plugins() -> impl Iterator<Item = (&'static str, &'static str)> {
+    let auth = AUTH_METHODS.iter().map(|method| ("auth", method.description().type_name));
+    let mut secret: Vec<_> =
+        ENGINES.iter().map(|engine| ("secret", engine.description().type_name)).collect();
+    secret.retain(|(_, name)| !BUILT_IN.contains(name));
+    secret.dedup();
+    auth.chain(secret)
+}
+
+/// Finds the secrets engine of a type such as `kv`, for a new mount.
+///
+/// # Errors
+/// [`ApiError::Invalid`] if clients cannot enable it.
+pub fn engine_by_type(name: &str) -> Result<&'static dyn Engine, ApiError> {
+    if BUILT_IN.contains(&name) {
+        return Err(ApiError::invalid(format!("mount type of \"{name}\" is not mountable")));
+    }
+    let found = ENGINES.iter().copied().find(|engine| engine.description().type_name == name);
+    found.ok_or_else(|| unknown_type(name, MISSING_ENGINES))
+}
+
+/// Finds the auth method of a type such as `approle`, for a new mount.
+///
+/// # Errors
+/// [`ApiError::Invalid`] if clients cannot enable it.
+pub fn auth_method_by_type(name: &str) -> Result<&'static dyn AuthMethod, ApiError> {
+    if name == "token" {
+        return Err(ApiError::invalid("token credential backend cannot be instantiated"));
+    }
+    let found = AUTH_METHODS.iter().copied().find(|method| method.description().type_name == name);
+    found.ok_or_else(|| unknown_type(name, MISSING_METHODS))
+}
+
+fn unknown_type(name: &str, missing: &str) -> ApiError {
+    if missing.split(' ').any(|missing| missing == name) {
+        return ApiError::invalid(format!("\"{name}\" is not supported yet"));
+    }
+    let name = if name.len() <= 128 { name } else { "(a very long name)" };
+    ApiError::invalid(format!("plugin not found in the catalog: {name}"))
+}
+
+/// Deletes an expired record, such as a secret ID, of the auth method named `method`.
+///
+/// See [`AuthMethod::expire`].
+///
+/// # Errors
+/// When the state cannot be read.
+pub fn expire(
+    method: &str,
+    mount: MountId,
+    record: &[String],
+    txn: &mut Transaction,
+) -> Result<(), ApiError> {
+    match AUTH_METHODS.iter().find(|known| known.description().name == method) {
+        Some(method) => method.expire(mount, record, txn),
+        None => Ok(()),
+    }
+}
+
+/// Returns a mount table for policy checks without a server: every auth method at its default path.
+///
+/// # Errors
+/// None in practice: the default paths are free.
+pub fn mounts_with_all_auth_methods() -> Result<MountTable, ApiError> {
+    let mut table = MountTable::initial(false);
+    for method in AUTH_METHODS {
+        let name = method.description().type_name;
+        table.enable(mount_settings::auth_mount(&format!("auth/{name}/"), name))?;
+    }
+    Ok(table)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    fn engines() -> impl Iterator<Item = &'static dyn Engine> {
+        let methods = AUTH_METHODS.iter().map(|method| *method as &'static dyn Engine);
+        ENGINES.iter().copied().chain(methods)
+    }
+
+    #[test]
+    fn names_are_unique() {
+        let names =
+            |names: Vec<&'static str>| names.len() == names.into_iter().collect::<BTreeSet<_>>().len();
+        assert!(names(ENGINES.iter().map(|engine| engine.description().name).collect()));
+        assert!(names(AUTH_METHODS.iter().map(|method| method.description().name).collect()));
+    }
+
+    #[test]
+    fn prepared_routes_and_logins_run_on_the_leader() {
+        for route in engines().flat_map(|engine| engine.description().routes) {
+            if route.prepare.is_some() || route.is_login {
+                assert!(route.operations.iter().all(|operation| operation.writes()), "{}", route.path);
+            }
+        }
+    }
+
+    #[test]
+    fn error_names_types_that_only_vault_has() {
+        let engine = |name| engine_by_type(name).err().map(|error| error.to_string()).unwrap();
+        assert_eq!(engine("transit"), "\"transit\" is not supported yet");
+        assert_eq!(engine("system"), "mount type of \"system\" is not mountable");
+        assert_eq!(engine("nosuch"), "plugin not found in the catalog: nosuch");
+        let method = auth_method_by_type("kubernetes").err().map(|error| error.to_string());
+        assert_eq!(method.unwrap(), "\"kubernetes\" is not supported yet");
+    }
+}

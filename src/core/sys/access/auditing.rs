@@ -1,0 +1,264 @@
+//! Audits requests and responses, and `sys/audit*`: the endpoints of audit devices.
+
+use std::{sync::Arc, time::Instant};
+
+use serde_json::{Map, Value, json};
+
+use crate::{
+    audit::{self, AuditContext, PendingEntry},
+    core::{
+        Core,
+        pipeline::{
+            authorization::{Caller, UncheckedCall},
+            context::RequestContext,
+            route::{Access, Action, Call, FieldType, Route, route},
+            routes,
+        },
+    },
+    logical::{
+        error::ApiError,
+        path::RequestPath,
+        request::{
+            Operation::{self, Delete, Read, Update},
+            Request,
+        },
+        response::ResponseBody,
+    },
+    secret::SecretString,
+    state::transaction::Transaction,
+    token::{Unsealed, find_by_token},
+};
+
+/// The endpoints of audit devices, such as `sys/audit`.
+pub(in crate::core) const ROUTES: &[Route] = &[
+    route(
+        "sys/audit",
+        &[Read],
+        Access::Sudo,
+        Action::Read(|call, txn| audit::handle_devices(call.request, call.core.audit.allowed(), txn)),
+    ),
+    route(
+        "sys/audit/*",
+        &[Update, Delete],
+        Access::Sudo,
+        Action::Write(|call, txn| audit::handle_devices(call.request, call.core.audit.allowed(), txn)),
+    )
+    .fields(&[
+        (FieldType::String, &["type", "description"]),
+        (FieldType::Boolean, &["local"]),
+        (FieldType::Object, &["options"]),
+    ]),
+    route(
+        "sys/audit-hash/*",
+        &[Update],
+        Access::Token,
+        Action::Read(|call, txn| audit::handle_hash(call.request, txn)),
+    )
+    .fields(&[(FieldType::String, &["input"])]),
+    route(
+        "sys/audit-key/*",
+        &[Read],
+        Access::Sudo,
+        Action::Read(|call, txn| audit::handle_key(call.request, txn)),
+    ),
+    route(
+        HEADS_PATH,
+        &[Update],
+        Access::ClusterMember,
+        Action::Write(|call, txn| audit::save_heads(call.request, txn)),
+    ),
+    route("sys/config/auditing/request-headers", &[Read], Access::Sudo, Action::Read(request_headers)),
+    route("sys/config/auditing/request-headers/*", &[Read], Access::Sudo, Action::Read(request_headers)),
+    route(
+        "sys/config/auditing/request-headers/*",
+        &[Update, Delete],
+        Access::Sudo,
+        Action::Write(request_headers),
+    )
+    .fields(&[(FieldType::Boolean, &["hmac"])]),
+];
+
+/// Internal endpoint with which nodes store the chain heads of their audit devices.
+const HEADS_PATH: &str = "sys/internal/audit-heads";
+
+fn request_headers(call: &Call<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+    audit::handle_request_headers(call.request, txn)
+}
+
+/// What is left to do when a request has a response: wait for the audit devices, update the metrics.
+///
+/// The response may be sent after [`RequestCompletion::finish`].
+#[must_use]
+pub(crate) struct RequestCompletion<'a> {
+    pub(in crate::core) core: &'a Core,
+    /// The audit entries that an audit device must have written first.
+    pub(in crate::core) audit: PendingEntry,
+    /// When this node began to handle the request.
+    pub(in crate::core) started: Instant,
+    pub(in crate::core) operation: Operation,
+    /// The path of the route.
+    pub(in crate::core) route: &'static str,
+    /// The path of the request.
+    pub(in crate::core) path: RequestPath,
+    /// Whether the response is not an error.
+    pub(in crate::core) ok: bool,
+}
+
+impl RequestCompletion<'_> {
+    /// Waits until an audit device has recorded the request, and counts the request in the metrics.
+    ///
+    /// # Errors
+    /// The response to send instead if no audit device could record the request.
+    pub async fn finish(self) -> Result<(), ApiError> {
+        let recorded = self.audit.wait_written().await;
+        let ok = self.ok && recorded.is_ok();
+        let elapsed = self.started.elapsed();
+        let mounts = self.core.mounts.cached().flatten();
+        let mount = mounts.as_ref().and_then(|table| table.route(self.path.as_str()));
+        self.core.request_metrics.count(self.operation, mount, ok, elapsed);
+        // Paths can contain secret names, so the log has the route's path instead.
+        tracing::debug!(
+            operation = self.operation.name(),
+            route = self.route,
+            ok,
+            elapsed_us = elapsed.as_micros(),
+            "request"
+        );
+        recorded
+    }
+}
+
+impl UncheckedCall<'_> {
+    /// Sends the entry about the request to the audit devices, unless an earlier run has sent it.
+    ///
+    /// `creates` is whether the request writes to a path that does not exist yet. `refused` is the
+    /// error if the request is not permitted.
+    pub(in crate::core) fn audit_request(
+        &self,
+        caller: &Caller,
+        creates: bool,
+        refused: Option<&ApiError>,
+        txn: &mut Transaction,
+    ) -> Result<(), ApiError> {
+        let Self { core, request, context, unsealed, .. } = *self;
+        if request.internal {
+            return Ok(());
+        }
+        let Some(table) = core.audit_table.get(&unsealed.barrier, txn)? else { return Ok(()) };
+        if table.devices.is_empty() {
+            return Ok(());
+        }
+        let token = match caller {
+            Caller::Holder(record) => Some(Arc::clone(record)),
+            Caller::Anonymous => None,
+        };
+        let mounts = core.mounts.table(&unsealed.barrier, txn)?;
+        let allowed = refused.is_none();
+        let granting_policies = match token.as_ref().filter(|_| allowed) {
+            Some(record) => {
+                let acl = core.policies.acl(record, &unsealed.barrier, txn)?;
+                acl.granting_policies(&request.path, request.operation, creates)
+            }
+            None => Vec::new(),
+        };
+        let log_index = txn.start_index();
+        let audited = AuditContext { token, creates, allowed, granting_policies, mounts, table, log_index };
+        core.audit.record_request(audited, request, &context.audit, refused);
+        Ok(())
+    }
+}
+
+impl Core {
+    /// Whether at least one audit device is enabled.
+    pub(in crate::core) fn is_audited(
+        &self,
+        unsealed: &Unsealed,
+        txn: &mut Transaction,
+    ) -> Result<bool, ApiError> {
+        let table = self.audit_table.get(&unsealed.barrier, txn)?;
+        Ok(table.is_some_and(|table| !table.devices.is_empty()))
+    }
+
+    /// Adds to `request` those HTTP `headers` that audit devices are configured to record.
+    ///
+    /// Of several headers with the same name, only the first counts.
+    pub(crate) fn copy_audited_headers(&self, request: &mut Request, headers: &http::HeaderMap) {
+        // If the table cannot be read, the request fails later with the reason.
+        let table = self.cached_record(&self.audit_table).ok().flatten();
+        let Some(table) = table.filter(|table| !table.devices.is_empty()) else { return };
+        for (name, _) in table.recorded_headers() {
+            if let Some(value) = headers.get(name) {
+                request
+                    .headers
+                    .push((name.to_owned(), String::from_utf8_lossy(value.as_bytes()).into_owned()));
+            }
+        }
+    }
+
+    /// Sends the audit entry about a response to the audit devices.
+    ///
+    /// Does nothing if they have no entry about the request.
+    pub(in crate::core) fn audit_response(
+        &self,
+        request: &Request,
+        context: &RequestContext,
+        result: &Result<ResponseBody, ApiError>,
+    ) {
+        // The entry must be written in any case. Without the record, it lacks the token's name.
+        let find_token = |token: &SecretString| {
+            let (unsealed, replica) = self.open().ok()?;
+            let mut txn = Transaction::new(Arc::clone(&unsealed.barrier), replica.state(), 0);
+            find_by_token(token, &unsealed, &mut txn).ok().flatten()
+        };
+        self.audit.record_response(request, &context.audit, result, find_token);
+    }
+
+    /// Stores the newest MAC of each audit device's hash chain in the vault, for `audit verify`.
+    ///
+    /// Each node does this for its own audit devices, every few seconds.
+    ///
+    /// # Errors
+    /// If no leader is found. The next call tries again.
+    pub async fn save_audit_heads(self: &Arc<Self>) -> Result<(), ApiError> {
+        let heads = self.audit.unsaved_heads();
+        if heads.is_empty() {
+            return Ok(());
+        }
+        let shown: Vec<Value> = heads
+            .iter()
+            .map(|(device, head)| {
+                json!({
+                    "at_ms": head.at_ms,
+                    "boot": hex::encode(head.boot),
+                    "device": device,
+                    "mac": hex::encode(head.mac),
+                    "seq": head.seq,
+                })
+            })
+            .collect();
+        let path = RequestPath::from_decoded(HEADS_PATH.to_owned());
+        let path = path.map_err(|error| ApiError::invalid(error.to_string()))?;
+        let mut request = Request::new(Operation::Update, path);
+        request.internal = true;
+        request.data = Map::from_iter([
+            ("heads".to_owned(), shown.into()),
+            ("node".to_owned(), self.audit.node().into()),
+        ]);
+        let route = routes::find(&request.path, request.operation);
+        self.run_on_leader(request, &Arc::default(), &route).await?;
+        self.audit.mark_saved(&heads);
+        Ok(())
+    }
+
+    /// Waits up to 200 ms until the audit devices have written all entries.
+    ///
+    /// Called before the node stops.
+    pub async fn flush_audit(&self) {
+        self.audit.flush().await;
+    }
+
+    /// Makes the audit devices open their files again before the next entry, for log rotation.
+    pub fn reopen_audit_files(&self) {
+        self.audit.reopen();
+    }
+}

@@ -1,0 +1,274 @@
+//! `sys/capabilities*`, `sys/policies/explain` and `sys/internal/ui/resultant-acl`: what a token
+//! may do.
+
+use serde_json::{Map, Value, json};
+
+use crate::{
+    core::{
+        Core,
+        pipeline::{
+            authorization::{Audited, Caller},
+            canonical,
+            route::{Access, Action, FieldType, Route, route},
+            routes,
+        },
+    },
+    logical::{
+        error::ApiError,
+        fields::Fields,
+        path::RequestPath,
+        request::{
+            Operation::{self, Read, Update},
+            Request,
+        },
+        response::ResponseBody,
+    },
+    policy::{Acl, AclDecision, AclRequest, Capability},
+    secret::SecretString,
+    state::{blocking::blocking_if, mounts::MountTable, transaction::Transaction},
+    token::{self, Unsealed},
+};
+
+const CAPABILITIES: Action =
+    Action::Read(|call, txn| call.core.answer_capabilities(call.caller, call.request, call.unsealed, txn));
+
+/// The endpoints that show what a token may do, such as `sys/capabilities`.
+pub(in crate::core) const ROUTES: &[Route] = &[
+    route("sys/capabilities", &[Update], Access::Token, CAPABILITIES)
+        .fields(&[(FieldType::Array, &["paths"]), (FieldType::String, &["token"])]),
+    route("sys/capabilities-self", &[Update], Access::Token, CAPABILITIES)
+        .fields(&[(FieldType::Array, &["paths"])]),
+    route("sys/capabilities-accessor", &[Update], Access::Token, CAPABILITIES)
+        .fields(&[(FieldType::Array, &["paths"]), (FieldType::String, &["accessor"])]),
+    route(
+        "sys/internal/ui/resultant-acl",
+        &[Read],
+        Access::Token,
+        Action::Read(|call, txn| call.core.resultant_acl(call.caller, call.unsealed, txn)),
+    )
+    .only_fields(&[]),
+    route(
+        "sys/policies/explain",
+        &[Update],
+        Access::Sudo,
+        Action::Read(|call, txn| call.core.explain(call.request, call.unsealed, txn)),
+    )
+    .fields(&[
+        (FieldType::String, &["token", "accessor", "path", "capability", "wrap_ttl"]),
+        (FieldType::Object, &["parameters"]),
+    ]),
+];
+
+/// Lists with this number of paths and more are checked on a thread for blocking work.
+const LONG_LIST: usize = 1_000;
+
+/// Whether policies allow a request, and why.
+pub(crate) struct PolicyCheck<'a> {
+    /// Whether the request is permitted.
+    pub allowed: bool,
+    /// Why, as a sentence for the operator.
+    pub reason: String,
+    /// The result of the access control list, with the rule that applied.
+    pub decision: AclDecision<'a>,
+}
+
+/// Returns the canonical path for a request to `path`, as policies and handlers see it.
+///
+/// That of a LIST request ends in a slash.
+pub(crate) fn canonical_request_path(
+    path: &str,
+    operation: Operation,
+    mounts: &MountTable,
+) -> Result<RequestPath, ApiError> {
+    let path = RequestPath::from_decoded(path.trim_start_matches('/').to_owned());
+    let mut path = path.map_err(|error| ApiError::invalid(format!("path: {error}")))?;
+    if operation == Operation::List {
+        path = path.into_folder();
+    }
+    canonical::resolve(&mut path, operation, Some(mounts));
+    Ok(path)
+}
+
+/// Checks whether policies grant a capability on a path, as for a real request.
+///
+/// Some paths also need `sudo`.
+pub(crate) fn check_policies<'a>(
+    acl: &'a Acl,
+    capability: Capability,
+    path: &RequestPath,
+    data: &Map<String, Value>,
+    wrap_ttl_s: Option<u64>,
+) -> PolicyCheck<'a> {
+    let operation = capability.operation();
+    let route = routes::find(path, operation);
+    // On all other paths a write is an update, even if it creates something.
+    let has_create = route.is_mounted() || path.as_str().starts_with(token::ROLES);
+    let creates = capability == Capability::Create && has_create;
+    let decision = acl.authorize(&AclRequest { operation, creates, path, data, wrap_ttl_s });
+    if capability == Capability::Sudo {
+        let reason =
+            if decision.sudo { decision.text() } else { "no rule grants sudo on the path".to_owned() };
+        return PolicyCheck { allowed: decision.sudo, reason, decision };
+    }
+    if matches!(route.access, Access::Public | Access::OptionalToken) {
+        let reason = "the path needs no policy".to_owned();
+        return PolicyCheck { allowed: true, reason, decision };
+    }
+    if decision.allowed() && route.access == Access::Sudo && !decision.sudo {
+        let reason = "the path also needs sudo, which the rule does not grant".to_owned();
+        return PolicyCheck { allowed: false, reason, decision };
+    }
+    PolicyCheck { allowed: decision.allowed(), reason: decision.text(), decision }
+}
+
+impl Core {
+    /// Handles `sys/capabilities`, `sys/capabilities-self` and `sys/capabilities-accessor`.
+    fn answer_capabilities(
+        &self,
+        audited: &Audited,
+        request: &Request,
+        unsealed: &Unsealed,
+        txn: &mut Transaction,
+    ) -> Result<ResponseBody, ApiError> {
+        let fields = Fields(&request.data);
+        let mut paths = fields.texts("paths")?.unwrap_or_default();
+        if paths.is_empty() {
+            paths = fields.texts("path")?.unwrap_or_default();
+        }
+        if paths.is_empty() {
+            return Err(ApiError::invalid("paths must be supplied"));
+        }
+        let own = || match audited.caller() {
+            Caller::Holder(record) => Ok(record.clone()),
+            Caller::Anonymous => Err(ApiError::unauthenticated()),
+        };
+        let record = match request.path.as_str() {
+            "sys/capabilities-self" => own()?,
+            "sys/capabilities-accessor" => {
+                let accessor = fields.text_or_empty("accessor")?;
+                let found = token::find_by_accessor(&accessor, unsealed, txn)?;
+                let found = found.ok_or_else(|| ApiError::Refused("invalid accessor".to_owned()))?;
+                match self.is_valid_token(&found, unsealed, txn)? {
+                    true => found,
+                    false => return Err(ApiError::Refused("invalid accessor".to_owned())),
+                }
+            }
+            _ => {
+                let sent = SecretString::new(fields.text_or_empty("token")?);
+                if sent.is_empty() {
+                    return Err(ApiError::invalid("token must be supplied"));
+                }
+                let found = self.lookup_token(&sent, unsealed, txn)?;
+                found.ok_or_else(|| ApiError::Refused("invalid token".to_owned()))?
+            }
+        };
+        let acl = self.policies.acl(&record, &unsealed.barrier, txn)?;
+        let mounts = self.mounts.table(&unsealed.barrier, txn)?;
+        let mut data = Map::new();
+        // Every token may send this request, with up to 100,000 paths.
+        blocking_if(paths.len() > LONG_LIST, || {
+            for path in &paths {
+                let operation = if path.ends_with('/') { Operation::List } else { Operation::Read };
+                let shown = match canonical_request_path(path, operation, &mounts) {
+                    Ok(path) => acl.capabilities(&path),
+                    Err(_) if acl.is_root() => vec!["root"],
+                    // The server refuses every request for such a path.
+                    Err(_) => vec!["deny"],
+                };
+                if paths.len() == 1 {
+                    data.insert("capabilities".to_owned(), shown.clone().into());
+                }
+                data.insert(path.clone(), shown.into());
+            }
+        });
+        Ok(ResponseBody::data_and_top_level(data))
+    }
+
+    /// Handles `sys/policies/explain`: tells whether a token may send a request, and which rule
+    /// decides.
+    fn explain(
+        &self,
+        request: &Request,
+        unsealed: &Unsealed,
+        txn: &mut Transaction,
+    ) -> Result<ResponseBody, ApiError> {
+        let fields = Fields(&request.data);
+        let (path, wanted) = (fields.text_or_empty("path")?, fields.text_or_empty("capability")?);
+        let capability = Capability::parse(&wanted).filter(|one| *one != Capability::Deny);
+        let capability = capability.ok_or_else(|| {
+            ApiError::invalid("capability must be read, list, create, update, patch, delete or sudo")
+        })?;
+        if path.is_empty() {
+            return Err(ApiError::invalid("path must be supplied"));
+        }
+        let (token, accessor) = (fields.text_or_empty("token")?, fields.text_or_empty("accessor")?);
+        if token.is_empty() && accessor.is_empty() {
+            return Err(ApiError::invalid("a token or an accessor must be supplied"));
+        }
+        let record = match token.is_empty() {
+            true => token::find_by_accessor(&accessor, unsealed, txn)?,
+            false => self.lookup_token(&SecretString::new(token), unsealed, txn)?,
+        };
+        let live = match &record {
+            Some(record) => self.is_valid_token(record, unsealed, txn)?,
+            None => false,
+        };
+        let Some(record) = record.filter(|_| live) else {
+            let reason = "the token does not exist, has expired or was revoked";
+            return Ok(ResponseBody::data(Map::from_iter([
+                ("allowed".to_owned(), false.into()),
+                ("reason".to_owned(), reason.into()),
+            ])));
+        };
+        let acl = self.policies.acl(&record, &unsealed.barrier, txn)?;
+        let empty = Map::new();
+        let parameters = fields.object("parameters")?.unwrap_or(&empty);
+        let wrap_ttl_s = fields.duration_s("wrap_ttl")?.and_then(|seconds| u64::try_from(seconds).ok());
+        let mounts = self.mounts.table(&unsealed.barrier, txn)?;
+        let path = canonical_request_path(&path, capability.operation(), &mounts)?;
+        let PolicyCheck { allowed, reason, decision } =
+            check_policies(&acl, capability, &path, parameters, wrap_ttl_s);
+        let sources: Vec<Value> =
+            decision.sources.iter().map(|(policy, line)| json!({ "line": line, "policy": policy })).collect();
+        let data = json!({
+            "allowed": allowed,
+            // From other addresses the token is not valid.
+            "bound_cidrs": record.bound_cidrs,
+            "policies": record.policies,
+            "reason": reason,
+            "rule": decision.pattern,
+            "sources": sources,
+        });
+        let Value::Object(data) = data else { return Err(ApiError::NotFound) };
+        Ok(ResponseBody::data(data))
+    }
+
+    /// The merged policies of the caller, for user interfaces that hide what the caller cannot use.
+    fn resultant_acl(
+        &self,
+        audited: &Audited,
+        unsealed: &Unsealed,
+        txn: &mut Transaction,
+    ) -> Result<ResponseBody, ApiError> {
+        let Caller::Holder(record) = audited.caller() else { return Err(ApiError::unauthenticated()) };
+        let acl = self.policies.acl(record, &unsealed.barrier, txn)?;
+        let data = match acl.is_root() {
+            true => json!({ "chroot_namespace": "", "root": true }),
+            false => json!({
+                "chroot_namespace": "",
+                "exact_paths": rules(acl.exact_rules()),
+                "glob_paths": rules(acl.glob_rules()),
+                "root": false,
+            }),
+        };
+        let Value::Object(data) = data else { return Err(ApiError::NotFound) };
+        Ok(ResponseBody::data(data))
+    }
+}
+
+fn rules(all: Vec<(String, Vec<&'static str>)>) -> Value {
+    all.into_iter()
+        .map(|(path, names)| (path, json!({ "capabilities": names })))
+        .collect::<Map<_, _>>()
+        .into()
+}

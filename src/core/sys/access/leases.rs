@@ -1,0 +1,158 @@
+//! `sys/leases/*`: look up and revoke leases, and the older names of these paths.
+
+use serde_json::{Map, Value, json};
+
+use crate::{
+    barrier::MountId,
+    core::pipeline::{
+        authorization::Caller,
+        route::{Access, Action, Call, FieldType, FieldTypes, Route, route},
+    },
+    framework::list_response,
+    lease::{self, Lease, path_below, revoke_prefix},
+    logical::{
+        error::ApiError,
+        request::Operation::{List, Update},
+        response::ResponseBody,
+        time::rfc3339,
+    },
+    state::transaction::Transaction,
+    token::{self, TokenHash, TokenRecord},
+};
+
+const LEASE_ID: FieldTypes = &[(FieldType::String, &["lease_id"])];
+const RENEWAL: FieldTypes = &[(FieldType::String, &["lease_id", "increment"])];
+
+/// The endpoints below `sys/leases`, and their older names.
+pub(in crate::core) const ROUTES: &[Route] = &[
+    route("sys/leases/lookup", &[Update], Access::Token, Action::Read(lookup)).fields(LEASE_ID),
+    route("sys/leases/lookup/", &[List], Access::Sudo, Action::Read(list)),
+    route("sys/leases/lookup/*", &[List], Access::Sudo, Action::Read(list)),
+    route("sys/leases/renew", &[Update], Access::Token, Action::Write(renew)).fields(RENEWAL),
+    route("sys/leases/renew/*", &[Update], Access::Token, Action::Write(renew)),
+    route("sys/leases/revoke", &[Update], Access::Token, Action::Write(revoke)).fields(LEASE_ID),
+    route("sys/leases/revoke/*", &[Update], Access::Token, Action::Write(revoke)),
+    route("sys/leases/revoke-prefix/*", &[Update], Access::Sudo, Action::Write(revoke_below)),
+    route("sys/leases/revoke-force/*", &[Update], Access::Sudo, Action::Write(revoke_below)),
+    route(
+        "sys/leases/tidy",
+        &[Update],
+        Access::Sudo,
+        Action::Write(|_, _| {
+            Ok(ResponseBody::NoContent.with_warnings(vec![
+                "Nothing to tidy: a lease, its index and what it leases are written and removed together."
+                    .to_owned(),
+            ]))
+        }),
+    ),
+    route("sys/renew", &[Update], Access::Token, Action::Write(renew)).fields(RENEWAL),
+    route("sys/renew/*", &[Update], Access::Token, Action::Write(renew)),
+    route("sys/revoke", &[Update], Access::Token, Action::Write(revoke)).fields(LEASE_ID),
+    route("sys/revoke/*", &[Update], Access::Token, Action::Write(revoke)),
+    route("sys/revoke-prefix/*", &[Update], Access::Sudo, Action::Write(revoke_below)),
+    route("sys/revoke-force/*", &[Update], Access::Sudo, Action::Write(revoke_below)),
+];
+
+/// The part of the path after the name of the operation, such as `a/b` in `sys/leases/revoke/a/b`
+/// and `sys/revoke/a/b`.
+fn rest_of_path<'a>(call: &Call<'a>) -> &'a str {
+    let path = call.request.path.as_str();
+    let path = path.strip_prefix("sys/leases/").or_else(|| path.strip_prefix("sys/")).unwrap_or_default();
+    path.split_once('/').map_or("", |(_, rest)| rest)
+}
+
+/// The id of the lease that a request is about, from its path or its body.
+fn lease_id(call: &Call<'_>) -> Result<String, ApiError> {
+    let id = match rest_of_path(call) {
+        "" => call.fields().text_or_empty("lease_id")?,
+        id => id.to_owned(),
+    };
+    if id.is_empty() { Err(ApiError::invalid("lease_id must be specified")) } else { Ok(id) }
+}
+
+fn list(call: &Call<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+    let folder = path_below(rest_of_path(call));
+    let folder: Vec<&str> = folder.iter().map(String::as_str).collect();
+    list_response(txn.list_page(MountId::VAULT, &folder, &call.request.page()?)?)
+}
+
+fn lookup(call: &Call<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+    let id = lease_id(call)?;
+    let now_ms = txn.now_ms();
+    let Some((_, record)) = valid_lease(call, &id, txn)? else {
+        return Err(ApiError::invalid("invalid lease"));
+    };
+    let time = |ms: Option<u64>| ms.map_or(Value::Null, |ms| rfc3339(ms).into());
+    let data = json!({
+        "expire_time": time(record.expires_ms),
+        "id": id,
+        "issue_time": rfc3339(record.created_ms),
+        "last_renewal": time(record.renewed_ms),
+        "renewable": record.renewable,
+        "ttl": record.ttl_s(now_ms),
+    });
+    let Value::Object(data) = data else { return Ok(ResponseBody::data(Map::new())) };
+    Ok(ResponseBody::data(data))
+}
+
+fn renew(call: &Call<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+    Err(ApiError::invalid(match valid_lease(call, &lease_id(call)?, txn)? {
+        None => "lease not found",
+        Some(_) => "tokens cannot be renewed through this endpoint; use auth/token/renew",
+    }))
+}
+
+fn revoke(call: &Call<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+    let id = lease_id(call)?;
+    if let Some((hash, record)) = accessible_lease(call, &id, txn)? {
+        token::revoke(txn, hash, &record)?;
+        txn.mark_delete();
+    } else if lease::find(&id, txn)?.is_some() {
+        // Without the error the client would believe that the lease is revoked.
+        return Err(ApiError::PermissionDenied);
+    }
+    Ok(ResponseBody::NoContent)
+}
+
+fn revoke_below(call: &Call<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+    let (path, prefix) = (&call.request.path, rest_of_path(call));
+    // Older releases named leases by the path as the client sent it.
+    let sent = path.sent()[path.as_str().len() - prefix.len()..].trim_end_matches('/');
+    if sent != prefix {
+        revoke_prefix(sent, txn)?;
+    }
+    revoke_prefix(prefix, txn)
+}
+
+/// The token of a lease, as [`accessible_lease`] finds it, if the token is valid.
+fn valid_lease(
+    call: &Call<'_>,
+    id: &str,
+    txn: &mut Transaction,
+) -> Result<Option<(TokenHash, TokenRecord)>, ApiError> {
+    match accessible_lease(call, id, txn)? {
+        Some((hash, record)) if call.core.is_valid_token(&record, call.unsealed, txn)? => {
+            Ok(Some((hash, record)))
+        }
+        _ => Ok(None),
+    }
+}
+
+/// Returns the token of a lease, if the caller may use the lease.
+///
+/// Callers without `sudo` may only use the leases of their own token and of its descendants.
+fn accessible_lease(
+    call: &Call<'_>,
+    id: &str,
+    txn: &mut Transaction,
+) -> Result<Option<(TokenHash, TokenRecord)>, ApiError> {
+    let unsealed = call.unsealed;
+    let Some(Lease::Token(hash)) = lease::find(id, txn)? else { return Ok(None) };
+    let Some(record) = token::find_by_hash(hash, unsealed, txn)? else { return Ok(None) };
+    let own = call.request.token.as_ref().and_then(|token| token::token_hash(&unsealed.token_key, token));
+    let Caller::Holder(_) = call.caller.caller() else { return Ok(None) };
+    if call.caller.has_sudo() || own == Some(hash) || token::is_descendant(hash, own, unsealed, txn)? {
+        return Ok(Some((hash, TokenRecord::clone(&record))));
+    }
+    Ok(None)
+}

@@ -1,0 +1,11 @@
+//! Endpoints that decide who may do what: tokens, policies, leases, quotas, audit devices.
+
+pub mod allow_list;
+pub mod auditing;
+pub mod capabilities;
+pub mod cors;
+pub mod leases;
+pub mod policies;
+pub mod quotas;
+pub mod tokens;
+pub mod wrapping;

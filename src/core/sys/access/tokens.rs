@@ -1,0 +1,527 @@
+//! `auth/token/*`: create, look up, renew and revoke tokens, and their roles.
+
+use std::sync::Arc;
+
+use serde_json::{Map, Value, json};
+
+use crate::{
+    barrier::MountId,
+    core::{
+        Core,
+        pipeline::{
+            authorization::Caller,
+            route::{Access, Action, Call, FieldType, FieldTypes, Route, route},
+        },
+        registry,
+    },
+    framework::{EngineRequest, list_response},
+    logical::{
+        error::ApiError,
+        fields::Fields,
+        request::{
+            Operation::{Delete, List, Read, Update},
+            Request,
+        },
+        response::{Logical, ResponseBody},
+        time::rfc3339,
+    },
+    policy,
+    secret::SecretString,
+    state::{
+        mounts::LeaseLimits,
+        transaction::{Transaction, kind},
+    },
+    token::{
+        CreateRequest, Creator, TokenHash, TokenRecord, TokenRole, TokenType, Unsealed, describe_token,
+        find_by_hash, find_by_token, hash_by_accessor, issue, path_of, renewed_ttl, revoke, revoke_orphan,
+        store_renewed, token_hash,
+    },
+};
+
+const TOKEN: FieldTypes = &[(FieldType::String, &["token"])];
+const ACCESSOR: FieldTypes = &[(FieldType::String, &["accessor"])];
+const NEW_TOKEN: FieldTypes = &[
+    (
+        FieldType::String,
+        &["id", "display_name", "ttl", "lease", "explicit_max_ttl", "period", "type", "entity_alias"],
+    ),
+    (FieldType::Integer, &["num_uses"]),
+    (FieldType::Boolean, &["no_parent", "no_default_policy", "renewable"]),
+    (FieldType::Array, &["policies"]),
+    (FieldType::Object, &["meta"]),
+];
+
+/// The endpoints below `auth/token`.
+pub(in crate::core) const ROUTES: &[Route] = &[
+    route("auth/token/create", &[Update], Access::Token, Action::Write(create)).only_fields(NEW_TOKEN),
+    route("auth/token/create/*", &[Update], Access::Token, Action::Write(create)).only_fields(NEW_TOKEN),
+    route("auth/token/create-orphan", &[Update], Access::Token, Action::Write(create)).only_fields(NEW_TOKEN),
+    route(
+        "auth/token/lookup",
+        &[Read, Update],
+        Access::Token,
+        Action::Read(|call, txn| lookup(call, &sent_or_own(call.request)?, txn)),
+    )
+    .only_fields(TOKEN),
+    route("auth/token/lookup-self", &[Read], Access::Token, LOOKUP_SELF).only_fields(&[]),
+    route("auth/token/lookup-self", &[Update], Access::Token, LOOKUP_SELF),
+    route(
+        "auth/token/lookup-accessor",
+        &[Update],
+        Access::Token,
+        Action::Read(|call, txn| {
+            let subject = by_accessor(call.request, txn)?.ok_or_else(invalid_accessor)?;
+            lookup(call, &subject, txn)
+        }),
+    )
+    .only_fields(ACCESSOR),
+    route(
+        "auth/token/renew",
+        &[Update],
+        Access::Token,
+        Action::Write(|call, txn| renew(call, sent_or_own(call.request)?, txn)),
+    )
+    .fields(&[(FieldType::String, &["token", "increment"])]),
+    route(
+        "auth/token/renew-self",
+        &[Update],
+        Access::Token,
+        Action::Write(|call, txn| renew(call, own(call.request)?, txn)),
+    )
+    .fields(&[(FieldType::String, &["increment"])]),
+    route(
+        "auth/token/renew-accessor",
+        &[Update],
+        Access::Token,
+        Action::Write(|call, txn| {
+            let subject = by_accessor(call.request, txn)?.ok_or_else(invalid_accessor)?;
+            renew(call, subject, txn)
+        }),
+    )
+    .fields(&[(FieldType::String, &["accessor", "increment"])]),
+    route(
+        "auth/token/revoke",
+        &[Update],
+        Access::Token,
+        Action::Write(|call, txn| revoke_with_children(call, &sent(call.request)?, txn)),
+    )
+    .fields(TOKEN),
+    route(
+        "auth/token/revoke-self",
+        &[Update],
+        Access::Token,
+        Action::Write(|call, txn| revoke_with_children(call, &own(call.request)?, txn)),
+    ),
+    route(
+        "auth/token/revoke-accessor",
+        &[Update],
+        Access::Token,
+        Action::Write(|call, txn| match by_accessor(call.request, txn)? {
+            Some(subject) => revoke_with_children(call, &subject, txn),
+            None => {
+                txn.mark_delete();
+                let warning = "No token found with this accessor".to_owned();
+                Ok(ResponseBody::NoContent.with_warnings(vec![warning]))
+            }
+        }),
+    )
+    .fields(ACCESSOR),
+    route("auth/token/revoke-orphan", &[Update], Access::Sudo, Action::Write(revoke_without_children))
+        .fields(TOKEN),
+    route(
+        "auth/token/tidy",
+        &[Update],
+        Access::Sudo,
+        Action::Write(|_, _| {
+            Ok(ResponseBody::NoContent.with_warnings(vec![
+                "Nothing to tidy: a token, its accessor and its lease are written and removed together."
+                    .to_owned(),
+            ]))
+        }),
+    ),
+    route("auth/token/accessors", &[List], Access::Sudo, ACCESSORS),
+    route("auth/token/accessors/", &[List], Access::Sudo, ACCESSORS),
+    route("auth/token/roles", &[List], Access::Token, ROLES),
+    route("auth/token/roles/", &[List], Access::Token, ROLES),
+    route(
+        "auth/token/roles/*",
+        &[Read],
+        Access::Token,
+        Action::Read(|call, txn| {
+            let name = role_name(call)?;
+            let role = TokenRole::load(name, txn)?.ok_or(ApiError::NotFound)?;
+            Ok(ResponseBody::data(role.to_json(name)))
+        }),
+    ),
+    route(
+        "auth/token/roles/*",
+        &[Update],
+        Access::Token,
+        Action::Write(|call, txn| {
+            let warnings = TokenRole::change(role_name(call)?, &call.request.data, txn)?;
+            Ok(ResponseBody::NoContent.with_warnings(warnings))
+        }),
+    )
+    .fields(&[
+        (
+            FieldType::Array,
+            &[
+                "allowed_policies",
+                "allowed_policies_glob",
+                "disallowed_policies",
+                "disallowed_policies_glob",
+                "allowed_entity_aliases",
+                "token_bound_cidrs",
+            ],
+        ),
+        (FieldType::Boolean, &["orphan", "renewable", "token_no_default_policy"]),
+        (FieldType::String, &["path_suffix", "token_type", "token_period", "token_explicit_max_ttl"]),
+        (FieldType::Integer, &["token_num_uses"]),
+    ]),
+    route(
+        "auth/token/roles/*",
+        &[Delete],
+        Access::Token,
+        Action::Write(|call, txn| {
+            let name = role_name(call)?;
+            if TokenRole::load(name, txn)?.is_some() {
+                txn.delete(MountId::VAULT, &["token-role", name])?;
+            }
+            Ok(ResponseBody::NoContent)
+        }),
+    ),
+];
+
+const LOOKUP_SELF: Action = Action::Read(|call, txn| lookup(call, &own(call.request)?, txn));
+const ACCESSORS: Action = Action::Read(|call, txn| list(call, "accessor", txn));
+const ROLES: Action = Action::Read(|call, txn| list(call, "token-role", txn));
+
+fn list(call: &Call<'_>, folder: &str, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+    list_response(txn.list_page(MountId::VAULT, &[folder], &call.request.page()?)?)
+}
+
+fn role_name<'a>(call: &Call<'a>) -> Result<&'a str, ApiError> {
+    match call.path_below("auth/token/roles") {
+        name if name.contains('/') => Err(ApiError::UnsupportedPath { authenticated: true }),
+        name => Ok(name),
+    }
+}
+
+/// The token that a request is about.
+enum Subject {
+    /// The token in the request's body.
+    Sent(SecretString),
+    /// The caller's own token.
+    Own(SecretString),
+    /// The token of an accessor.
+    Accessor(TokenHash),
+}
+
+impl Subject {
+    /// The record of the token, unless the token itself was revoked. The token may be invalid for
+    /// another reason.
+    fn record(
+        &self,
+        unsealed: &Unsealed,
+        txn: &mut Transaction,
+    ) -> Result<Option<Arc<TokenRecord>>, ApiError> {
+        match self {
+            Self::Sent(token) | Self::Own(token) => find_by_token(token, unsealed, txn),
+            Self::Accessor(hash) => Ok(find_by_hash(*hash, unsealed, txn)?.filter(|record| !record.revoked)),
+        }
+    }
+
+    /// The record of the token, if the token is valid.
+    fn valid_record(
+        &self,
+        call: &Call<'_>,
+        txn: &mut Transaction,
+    ) -> Result<Option<Arc<TokenRecord>>, ApiError> {
+        match self.record(call.unsealed, txn)? {
+            Some(record) if call.core.is_valid_token(&record, call.unsealed, txn)? => Ok(Some(record)),
+            _ => Ok(None),
+        }
+    }
+
+    fn hash(&self, unsealed: &Unsealed) -> Result<TokenHash, ApiError> {
+        match self {
+            Self::Accessor(hash) => Ok(*hash),
+            Self::Sent(token) | Self::Own(token) => {
+                token_hash(&unsealed.token_key, token).ok_or(ApiError::InvalidToken)
+            }
+        }
+    }
+}
+
+/// The caller's own token.
+fn own(request: &Request) -> Result<Subject, ApiError> {
+    request.token.clone().map(Subject::Own).ok_or(ApiError::InvalidToken)
+}
+
+/// The token in the request's body.
+fn sent(request: &Request) -> Result<Subject, ApiError> {
+    let sent = Fields(&request.data).text("token")?.filter(|token| !token.is_empty());
+    sent.map(|token| Subject::Sent(SecretString::new(token)))
+        .ok_or_else(|| ApiError::invalid("missing token ID"))
+}
+
+/// The token in the request's body, or else the caller's own.
+fn sent_or_own(request: &Request) -> Result<Subject, ApiError> {
+    match Fields(&request.data).text_or_empty("token")?.is_empty() {
+        true => own(request),
+        false => sent(request),
+    }
+}
+
+/// The token of the accessor in the request's body; `None` if no token has the accessor.
+fn by_accessor(request: &Request, txn: &mut Transaction) -> Result<Option<Subject>, ApiError> {
+    let sent = Fields(&request.data).text_or_empty("accessor")?;
+    if sent.is_empty() {
+        return Err(ApiError::invalid("missing accessor_id"));
+    }
+    Ok(hash_by_accessor(&sent, txn)?.map(Subject::Accessor))
+}
+
+fn invalid_accessor() -> ApiError {
+    ApiError::Refused("invalid accessor".to_owned())
+}
+
+fn lookup(call: &Call<'_>, subject: &Subject, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+    let now_ms = txn.now_ms();
+    if let (Subject::Own(token), Caller::Holder(record)) = (subject, call.caller.caller()) {
+        // This request is a use of the token, too, and may be the last.
+        let uses_left = record.uses_left.saturating_sub(1);
+        let shown = TokenRecord { uses_left, ..without_revoked_parent(record, call.unsealed, txn)? };
+        return Ok(ResponseBody::data(token_data(token.expose(), &shown, now_ms)));
+    }
+    let record = subject.valid_record(call, txn)?;
+    let record = record.map(|record| without_revoked_parent(&record, call.unsealed, txn)).transpose()?;
+    match (subject, record) {
+        (Subject::Accessor(_), None) => Err(invalid_accessor()),
+        (_, None) => Err(ApiError::Forbidden("bad token".to_owned())),
+        (Subject::Accessor(_), Some(record)) => Ok(ResponseBody::data(token_data("", &record, now_ms))),
+        (Subject::Sent(token) | Subject::Own(token), Some(record)) => {
+            Ok(ResponseBody::data(token_data(token.expose(), &record, now_ms)))
+        }
+    }
+}
+
+fn renew(call: &Call<'_>, subject: Subject, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+    let Call { core, request, unsealed, .. } = *call;
+    let record = subject.valid_record(call, txn)?.ok_or_else(|| match subject {
+        Subject::Accessor(_) => invalid_accessor(),
+        _ => ApiError::invalid("token not found"),
+    })?;
+    if record.token_type == TokenType::Batch {
+        return Err(ApiError::invalid("batch tokens cannot be renewed"));
+    }
+    let increment_s = Fields(&request.data).ttl_s("increment")?.unwrap_or(0);
+    let mut warnings = Vec::new();
+    let now_ms = txn.now_ms();
+    let (terms, limits) = core.renewal(&record, request, unsealed, txn)?;
+    let ttl_s = renewed_ttl(&terms, increment_s, limits, now_ms, &mut warnings)?;
+    let end = match terms.explicit_max_ttl_s {
+        0 => u64::MAX,
+        max_s => record.created_ms.saturating_add(max_s.saturating_mul(1_000)),
+    };
+    let renewed = TokenRecord {
+        renewed_ms: Some(now_ms),
+        expires_ms: Some(end.min(now_ms.saturating_add(ttl_s.saturating_mul(1_000)))),
+        creation_ttl_s: record.creation_ttl_s,
+        explicit_max_ttl_s: record.explicit_max_ttl_s,
+        ..terms
+    };
+    let hash = subject.hash(unsealed)?;
+    let shown = match subject {
+        Subject::Accessor(_) => SecretString::new(String::new()),
+        Subject::Sent(token) | Subject::Own(token) => token,
+    };
+    let path = path_of(hash);
+    // The request may have been the last use of the token, which has ended it.
+    if txn.get(MountId::VAULT, &[&path[0], &path[1]], kind::TOKEN)?.is_some() {
+        store_renewed(&renewed, &record, hash, txn)?;
+    }
+    let auth = describe_token(&shown, &renewed, ttl_s);
+    Ok(ResponseBody::Logical(Logical { auth: Some(Box::new(auth)), warnings, ..Logical::default() }))
+}
+
+fn revoke_with_children(
+    call: &Call<'_>,
+    subject: &Subject,
+    txn: &mut Transaction,
+) -> Result<ResponseBody, ApiError> {
+    txn.mark_delete();
+    // Tokens of a disabled auth method are revoked, too. They would be valid again if the method
+    // were restored.
+    if let Some(record) = subject.record(call.unsealed, txn)? {
+        revoke(txn, revocable(subject, &record, call.unsealed)?, &record)?;
+    }
+    Ok(ResponseBody::NoContent)
+}
+
+/// Revokes a token. Its children become orphans.
+fn revoke_without_children(call: &Call<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+    txn.mark_delete();
+    let subject = sent(call.request)?;
+    // The children of an invalid token are invalid, too. As orphans they would be valid again.
+    let record = subject.valid_record(call, txn)?;
+    let record = record.ok_or_else(|| ApiError::invalid("token to revoke not found"))?;
+    revoke_orphan(txn, revocable(&subject, &record, call.unsealed)?, &record)?;
+    Ok(ResponseBody::NoContent)
+}
+
+/// Returns the hash of a token that can be revoked.
+fn revocable(subject: &Subject, record: &TokenRecord, unsealed: &Unsealed) -> Result<TokenHash, ApiError> {
+    match record.token_type {
+        TokenType::Batch => Err(ApiError::invalid("batch tokens cannot be revoked")),
+        TokenType::Service => subject.hash(unsealed),
+    }
+}
+
+fn create(call: &Call<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+    let Call { core, request, unsealed, .. } = *call;
+    let (Caller::Holder(parent), Some(parent_token)) = (call.caller.caller(), &request.token) else {
+        return Err(ApiError::InvalidToken);
+    };
+    if parent.token_type == TokenType::Batch {
+        return Err(ApiError::invalid("batch tokens cannot create more tokens"));
+    }
+    if parent.uses_left > 0 {
+        return Err(ApiError::invalid("restricted use token cannot generate child tokens"));
+    }
+    let role_name = call.path_below("auth/token/create");
+    let role = match role_name {
+        "" => None,
+        name => {
+            let found = TokenRole::load(name, txn)?;
+            Some(found.ok_or_else(|| ApiError::invalid(format!("unknown role {name}")))?)
+        }
+    };
+    let parent_hash = token_hash(&unsealed.token_key, parent_token).ok_or(ApiError::InvalidToken)?;
+    let asked = CreateRequest::parse(&call.fields())?;
+    let limits = core.token_limits(unsealed, txn)?;
+    let wanted = asked.authorize(&Creator {
+        parent,
+        parent_hash,
+        sudo: call.caller.has_sudo(),
+        orphan_path: request.path.as_str() == "auth/token/create-orphan",
+        role: role.as_ref().map(|role| (role_name, role)),
+        limits,
+    })?;
+    let issued = issue(txn, unsealed, wanted)?;
+    let mut warnings = issued.warnings.clone();
+    for name in &issued.record.policies {
+        if !policy::exists(name, txn)? {
+            warnings.push(format!("Policy \"{name}\" does not exist"));
+        }
+    }
+    if asked.id.is_some() {
+        warnings.push(
+            "Supplying a custom ID for the token uses the weaker SHA1 hashing instead of the more secure \
+             SHA2-256 HMAC for token obfuscation in other servers of this API; here it is hashed as any other."
+                .to_owned(),
+        );
+    }
+    let mut auth = issued.auth();
+    // As in Vault, empty metadata of the request is an empty object, not null.
+    if call.fields().value("meta").is_some() {
+        auth.metadata.get_or_insert_default();
+    }
+    Ok(ResponseBody::Logical(Logical { auth: Some(Box::new(auth)), warnings, ..Logical::default() }))
+}
+
+impl Core {
+    /// The lease limits of the mount `auth/token`.
+    fn token_limits(&self, unsealed: &Unsealed, txn: &mut Transaction) -> Result<LeaseLimits, ApiError> {
+        let table = self.mounts.table(&unsealed.barrier, txn)?;
+        let mount = table.at("auth/token/");
+        Ok(mount.map_or(self.lease_limits(), |mount| mount.lease_limits(self.lease_limits())))
+    }
+
+    /// The token's record with the lifetime and the settings that a renewal uses, and the limits of
+    /// its mount.
+    fn renewal(
+        &self,
+        record: &TokenRecord,
+        request: &Request,
+        unsealed: &Unsealed,
+        txn: &mut Transaction,
+    ) -> Result<(TokenRecord, LeaseLimits), ApiError> {
+        let Some(id) = record.mount else {
+            // As in Vault, a renewal without an increment repeats the last one.
+            let since_ms = record.renewed_ms.unwrap_or(record.created_ms);
+            let last_ttl_s = record.expires_ms.map_or(0, |end_ms| end_ms.saturating_sub(since_ms) / 1_000);
+            let mut terms = TokenRecord { creation_ttl_s: last_ttl_s, ..record.clone() };
+            if !record.role.is_empty() {
+                let name = &record.role;
+                let role = TokenRole::load(name, txn)?.ok_or_else(|| {
+                    ApiError::Refused(format!(
+                        "failed to renew entry: original token role \"{name}\" could not be found, not renewing"
+                    ))
+                })?;
+                terms = role.renewed(&terms);
+            }
+            return Ok((terms, self.token_limits(unsealed, txn)?));
+        };
+        let table = self.mounts.table(&unsealed.barrier, txn)?;
+        let mount = table.mounts.iter().find(|mount| mount.id == id).ok_or(ApiError::InvalidToken)?;
+        let request = EngineRequest::new(request, "", mount, self.lease_limits(), unsealed);
+        let method = registry::auth_method(mount).ok_or(ApiError::InvalidToken)?;
+        Ok((method.renew(&request, record, txn)?, request.limits))
+    }
+}
+
+/// A token's record, without a parent that was revoked and left the token as an orphan.
+fn without_revoked_parent(
+    record: &TokenRecord,
+    unsealed: &Unsealed,
+    txn: &mut Transaction,
+) -> Result<TokenRecord, ApiError> {
+    let parent = record.parent.map(|parent| find_by_hash(parent, unsealed, txn)).transpose()?.flatten();
+    let orphaned = parent.is_some_and(|parent| parent.revoked);
+    Ok(TokenRecord { parent: record.parent.filter(|_| !orphaned), ..record.clone() })
+}
+
+/// The fields of a token in a lookup.
+fn token_data(id: &str, record: &TokenRecord, now_ms: u64) -> Map<String, Value> {
+    let time = |ms: Option<u64>| ms.map_or(Value::Null, |ms| rfc3339(ms).into());
+    let data = json!({
+        "accessor": record.accessor,
+        "creation_time": record.created_ms / 1_000,
+        "creation_ttl": record.creation_ttl_s,
+        "display_name": record.display_name,
+        "entity_id": record.entity_id,
+        "expire_time": time(record.expires_ms),
+        "explicit_max_ttl": record.explicit_max_ttl_s,
+        "id": id,
+        "meta": if record.meta.is_empty() { Value::Null } else { json!(record.meta) },
+        "num_uses": record.uses_left,
+        "orphan": record.is_orphan(),
+        "path": record.path,
+        "policies": record.policies,
+        "ttl": record.ttl_s(now_ms),
+        "type": record.token_type.name(),
+    });
+    let Value::Object(mut data) = data else { return Map::new() };
+    let mut add = |name: &str, value: Value| data.insert(name.to_owned(), value);
+    // The first root token has no lease in Vault.
+    if record.path != "auth/token/root" {
+        add("issue_time", rfc3339(record.created_ms).into());
+        add("renewable", record.renewable.into());
+    }
+    if let Some(renewed) = record.renewed_ms {
+        add("last_renewal", rfc3339(renewed).into());
+        add("last_renewal_time", (renewed / 1_000).into());
+    }
+    if record.period_s > 0 {
+        add("period", record.period_s.into());
+    }
+    // As in Vault, only tokens of `auth/token/roles` show their role.
+    if !record.role.is_empty() && record.mount.is_none() {
+        add("role", record.role.clone().into());
+    }
+    if !record.bound_cidrs.is_empty() {
+        add("bound_cidrs", record.bound_cidrs.clone().into());
+    }
+    data
+}

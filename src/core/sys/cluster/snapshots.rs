@@ -1,0 +1,118 @@
+//! `sys/storage/raft/snapshot` and `sys/storage/raft/snapshot-force`: save and restore the vault.
+
+use std::{path::PathBuf, sync::Arc};
+
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+
+use crate::{
+    core::{
+        Core,
+        node::RestoreRequest,
+        pipeline::{
+            authorization::UseLimit,
+            context::{RequestContext, Upload},
+            route::{Access, Action, Route, route},
+            routes,
+        },
+    },
+    logical::{
+        error::ApiError,
+        request::{
+            Operation::{Read, Update},
+            Request,
+        },
+        response::ResponseBody,
+    },
+    secret::{RootKey, SecretString},
+};
+
+// As in Vault, a policy that names the path is enough, without `sudo`: the tokens of backup jobs
+// have nothing more.
+/// The endpoints that save and restore a snapshot.
+pub(in crate::core) const ROUTES: &[Route] = &[
+    route(
+        "sys/storage/raft/snapshot",
+        &[Read],
+        Access::Token,
+        // Every node has the whole state.
+        Action::Node(|core, _, _| {
+            Box::pin(async move { core.node.save_snapshot().await.map(ResponseBody::Download) })
+        }),
+    ),
+    route("sys/storage/raft/snapshot", &[Update], Access::Token, RESTORE),
+    route("sys/storage/raft/snapshot-force", &[Update], Access::Token, RESTORE),
+];
+
+const RESTORE: Action =
+    Action::Effect(|core, request, context| Box::pin(core.restore_snapshot(request, context)));
+
+/// Whether the body of a request is a snapshot to restore.
+pub fn is_upload(request: &Request) -> bool {
+    request.operation == Update
+        && matches!(request.path.as_str(), "sys/storage/raft/snapshot" | "sys/storage/raft/snapshot-force")
+}
+
+impl Core {
+    /// Checks that a client may restore a snapshot, before its body is received.
+    ///
+    /// Returns the file for the body, and the free disk space in bytes.
+    pub(crate) async fn authorize_upload(
+        &self,
+        request: &Request,
+        context: &RequestContext,
+    ) -> Result<(Upload, u64), ApiError> {
+        // A node without a vault accepts a snapshot from every client.
+        if !self.node.allows_public_restore() {
+            let route = routes::find(&request.path, request.operation);
+            if self.node.unsealed().is_none() {
+                return Err(ApiError::Sealed);
+            }
+            let authorized = self.authorize(request, context, &route, UseLimit::CountedSeparately).await;
+            context.audit.wait_written().await?;
+            authorized?;
+        }
+        let permit = Arc::clone(&self.uploads).try_acquire_owned();
+        let permit =
+            permit.map_err(|_| ApiError::Busy("other snapshots are being received; try again".to_owned()))?;
+        let (dir, room) = self.upload_directory()?;
+        let path = dir.join(format!("spool-upload-{:016x}", keystead_raft::random_raft_id()));
+        Ok((Upload::with_permit(path, permit), room))
+    }
+
+    /// Returns the directory for uploaded snapshots, and its free space in bytes.
+    pub(crate) fn upload_directory(&self) -> Result<(PathBuf, u64), ApiError> {
+        self.node.upload_directory()
+    }
+
+    /// Restores the uploaded snapshot of a request.
+    pub(in crate::core) async fn restore_snapshot(
+        &self,
+        request: &Request,
+        context: &RequestContext,
+    ) -> Result<ResponseBody, ApiError> {
+        let upload = context.upload.as_ref();
+        let upload =
+            upload.ok_or_else(|| ApiError::invalid("the snapshot is expected in the request's body"))?;
+        let restore = RestoreRequest {
+            archive: upload.path().to_owned(),
+            inspection: upload.take_inspection(),
+            force: request.path.as_str().ends_with("-force"),
+            revoke_tokens: context.revoke_tokens,
+            root: context.snapshot_root.as_ref().map(parse_root_key).transpose()?,
+        };
+        self.node.restore_snapshot(restore).await?;
+        self.clear_caches();
+        Ok(ResponseBody::NoContent)
+    }
+}
+
+/// Parses a root key in base64, as the command line sends that of a snapshot.
+fn parse_root_key(text: &SecretString) -> Result<RootKey, ApiError> {
+    let malformed = || ApiError::invalid("the root key of the snapshot cannot be read");
+    // One byte more than a key has shows keys that are too long. A larger buffer would leave copies
+    // behind.
+    let mut bytes = zeroize::Zeroizing::new([0; 33]);
+    let length = STANDARD.decode_slice(text.expose(), &mut bytes[..]).map_err(|_| malformed())?;
+    let key = bytes[..length].try_into().map_err(|_| malformed())?;
+    Ok(RootKey::from_bytes(key))
+}

@@ -1,0 +1,197 @@
+//! `sys/health`, `sys/livez` and `sys/readyz`, which load balancers and orchestrators call.
+
+use std::sync::Arc;
+
+use serde::Serialize;
+
+use crate::{
+    core::{
+        API_VERSION, Core,
+        node::{HealthFacts, Warning},
+        pipeline::route::{Access, Action, Route, ready, route},
+    },
+    logical::{
+        error::ApiError,
+        fields::{Fields, integer, parse_bool},
+        go_json,
+        request::{Operation::Read, Request},
+        response::{HealthState, ResponseBody},
+    },
+    state::transaction::Transaction,
+};
+
+/// The endpoints about the health of a node.
+pub(in crate::core) const ROUTES: &[Route] = &[
+    route(
+        "sys/health",
+        &[Read],
+        Access::Public,
+        Action::Local(|core, request, _| {
+            let facts = core.node.health();
+            ready(health(&facts, &core.warnings(&facts, request), &Fields(&request.data)))
+        }),
+    ),
+    route(
+        "sys/livez",
+        &[Read],
+        Access::Public,
+        Action::Local(|core, request, _| {
+            let facts = core.node.health();
+            ready(liveness(&facts, &core.warnings(&facts, request), &Fields(&request.data)))
+        }),
+    ),
+    route(
+        "sys/readyz",
+        &[Read],
+        Access::Public,
+        Action::Local(|core, _, _| ready(Ok(readiness(&core.node.health())))),
+    ),
+];
+
+impl Core {
+    /// The warnings that the client may read.
+    pub(in crate::core) fn warnings(&self, facts: &HealthFacts, request: &Request) -> Vec<String> {
+        let audit = self.audit.failing_devices().into_iter();
+        let audit = audit.map(|text| Warning::private(text, "An audit device of this node does not record."));
+        let warnings: Vec<Warning> = facts.warnings.iter().cloned().chain(audit).collect();
+        let has_details = warnings.iter().any(|warning| warning.text != warning.public);
+        Warning::texts(&warnings, has_details && self.has_valid_token(request))
+    }
+
+    /// Whether a request has a valid token, by the state that this node has applied. No leader is
+    /// needed.
+    fn has_valid_token(&self, request: &Request) -> bool {
+        let (Some(token), Ok((unsealed, replica))) = (&request.token, self.open()) else { return false };
+        let time_ms = replica.cluster_time_ms();
+        let mut txn = Transaction::new(Arc::clone(&unsealed.barrier), replica.state(), time_ms);
+        let found = self.lookup_token(token, &unsealed, &mut txn);
+        matches!(found, Ok(Some(record)) if record.admits(&request.client_address))
+    }
+}
+
+fn health(facts: &HealthFacts, warnings: &[String], query: &Fields<'_>) -> Result<ResponseBody, ApiError> {
+    #[derive(Serialize)]
+    struct Body<'a> {
+        initialized: bool,
+        sealed: bool,
+        standby: bool,
+        performance_standby: bool,
+        replication_performance_mode: &'a str,
+        replication_dr_mode: &'a str,
+        server_time_utc: u64,
+        version: &'a str,
+        enterprise: bool,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        cluster_name: Option<&'a str>,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        cluster_id: Option<&'a str>,
+        echo_duration_ms: u64,
+        clock_skew_ms: i64,
+        replication_primary_canary_age_ms: u64,
+        #[serde(skip_serializing_if = "std::ops::Not::not")]
+        removed_from_cluster: bool,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        ha_connection_healthy: Option<bool>,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        failure: Option<&'a str>,
+        #[serde(skip_serializing_if = "<[String]>::is_empty")]
+        warnings: &'a [String],
+    }
+    let closed = facts.sealed || !facts.initialized;
+    let mut state = facts.state();
+    let standby_ok = health_flag(query, "standbyok")?;
+    // There are no performance standbys, but an invalid value is still an error.
+    health_flag(query, "perfstandbyok")?;
+    let mut codes = [None; 7];
+    for (name, of) in [
+        ("activecode", Some(HealthState::Active)),
+        ("standbycode", Some(HealthState::Standby)),
+        ("sealedcode", Some(HealthState::Sealed)),
+        ("uninitcode", Some(HealthState::Uninitialized)),
+        ("drsecondarycode", None),
+        ("performancestandbycode", None),
+        ("haunhealthycode", Some(HealthState::Leaderless)),
+        ("removedcode", Some(HealthState::Removed)),
+    ] {
+        let code = health_code(query, name)?;
+        if let Some(of) = of {
+            codes[of as usize] = code;
+        }
+    }
+    if state == HealthState::Standby && standby_ok {
+        state = HealthState::Active;
+    }
+    let mode = if closed || !facts.leader_known { "unknown" } else { "disabled" };
+    let body = go_json::to_string(&Body {
+        initialized: facts.initialized,
+        sealed: facts.sealed,
+        standby: closed || facts.standby,
+        performance_standby: false,
+        replication_performance_mode: mode,
+        replication_dr_mode: mode,
+        server_time_utc: facts.server_time_s,
+        version: API_VERSION,
+        enterprise: false,
+        cluster_name: facts.cluster_name.as_deref(),
+        cluster_id: facts.cluster_id.as_deref(),
+        // Vault measures these between the nodes of a cluster. Clients expect the fields.
+        echo_duration_ms: 0,
+        clock_skew_ms: 0,
+        replication_primary_canary_age_ms: 0,
+        removed_from_cluster: facts.removed,
+        ha_connection_healthy: (!closed && facts.standby).then_some(!facts.leaderless),
+        failure: facts.failure.as_deref(),
+        warnings,
+    });
+    Ok(ResponseBody::Health { state, code: codes[state as usize], body })
+}
+
+/// `/health` and `/livez`: as `sys/health`, but with status 200 unless the query names another one.
+/// An orchestrator restarts what does not answer 200 here, and a restart would not unseal a sealed
+/// node.
+fn liveness(facts: &HealthFacts, warnings: &[String], query: &Fields<'_>) -> Result<ResponseBody, ApiError> {
+    Ok(match health(facts, warnings, query)? {
+        ResponseBody::Health { state, code, body } => {
+            ResponseBody::Health { state, code: Some(code.unwrap_or(200)), body }
+        }
+        other => other,
+    })
+}
+
+/// `/ready` and `/readyz`: 200 if this node serves or forwards requests for secrets.
+fn readiness(facts: &HealthFacts) -> ResponseBody {
+    let ready = facts.initialized && !facts.sealed && facts.leader_known;
+    let body = go_json::to_string(&serde_json::json!({
+        "initialized": facts.initialized,
+        "leader_known": facts.leader_known,
+        "ready": ready,
+        "sealed": facts.sealed,
+    }));
+    let state = if ready { HealthState::Active } else { HealthState::Sealed };
+    ResponseBody::Health { state, code: None, body }
+}
+
+/// A flag of `sys/health`. A flag without a value is true.
+fn health_flag(query: &Fields<'_>, name: &str) -> Result<bool, ApiError> {
+    match query.value(name).map(|value| value.as_str()) {
+        None => Ok(false),
+        Some(Some("")) => Ok(true),
+        Some(Some(text)) => parse_bool(text).ok_or(ApiError::Malformed),
+        Some(None) => Err(ApiError::Malformed),
+    }
+}
+
+fn health_code(query: &Fields<'_>, name: &str) -> Result<Option<u16>, ApiError> {
+    let Some(value) = query.value(name) else {
+        return Ok(None);
+    };
+    if value.as_str() == Some("") {
+        return Err(ApiError::Malformed);
+    }
+    integer(value)
+        .and_then(|code| u16::try_from(code).ok())
+        // Codes below 200 are for interim responses.
+        .filter(|code| (200..=999).contains(code))
+        .map(Some)
+        .ok_or(ApiError::Malformed)
+}

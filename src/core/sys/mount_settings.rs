@@ -1,0 +1,378 @@
+//! Reads and changes the settings of mounts: the bodies of `sys/mounts/<path>`, `sys/auth/<path>`
+//! and their `tune` endpoints.
+
+use std::collections::BTreeMap;
+
+use serde_json::{Map, Value};
+
+use crate::{
+    core::registry,
+    logical::{error::ApiError, fields::Fields},
+    state::mounts::{LeaseLimits, MountEntry, MountTable, PLUGIN_VERSION, TRIM_SLASHES, is_reserved},
+};
+
+/// Settings that are lists of names. Only those for audit devices have an effect. The others permit
+/// features that no engine has, such as managed keys.
+const NAME_LISTS: [&str; 6] = [
+    "allowed_managed_keys",
+    "delegated_auth_accessors",
+    "audit_non_hmac_request_keys",
+    "audit_non_hmac_response_keys",
+    "passthrough_request_headers",
+    "allowed_response_headers",
+];
+
+const NO_VERSIONS: &str = "secrets engine of this type does not support versioning";
+
+/// Creates a secrets engine mount from the body of `POST sys/mounts/<path>`.
+///
+/// # Errors
+/// [`ApiError::Invalid`] for an unknown type or an invalid setting.
+pub fn new_mount(path: &str, data: &Map<String, Value>) -> Result<MountEntry, ApiError> {
+    let fields = Fields(data);
+    let requested = requested_type(&fields)?;
+    let mut options = fields.pairs("options")?;
+    let version = options.as_ref().and_then(|options| options.get("version").cloned());
+    let (engine, type_name) = match requested.as_str() {
+        "kv" | "kv-v1" | "kv-v2" => {
+            let version = requested.strip_prefix("kv-v").map(str::to_owned).or(version);
+            if let Some(version) = &version {
+                options.get_or_insert_default().insert("version".to_owned(), version.clone());
+            }
+            match version.as_deref() {
+                None | Some("" | "1") => ("kv-v1", "kv"),
+                Some("2") => ("kv-v2", "kv"),
+                Some(_) => return Err(ApiError::invalid("invalid version for a kv mount: use 1 or 2")),
+            }
+        }
+        // The former name of KV version 1.
+        "generic" if version.is_none() => ("kv-v1", "generic"),
+        "generic" => return Err(ApiError::invalid(NO_VERSIONS)),
+        other => {
+            let description = registry::engine_by_type(other)?.description();
+            if version.is_some() {
+                return Err(ApiError::invalid(NO_VERSIONS));
+            }
+            (description.name, description.type_name)
+        }
+    };
+    let mount = MountEntry::new(path, engine, type_name, "");
+    with_settings(mount, &fields, options)
+}
+
+/// Creates an auth method mount from the body of `POST sys/auth/<path>`.
+///
+/// `path` begins with `auth/`.
+///
+/// # Errors
+/// [`ApiError::Invalid`] for an unknown type or an invalid setting.
+pub fn new_auth_mount(path: &str, data: &Map<String, Value>) -> Result<MountEntry, ApiError> {
+    let fields = Fields(data);
+    let requested = requested_type(&fields)?;
+    let name = registry::auth_method_by_type(&requested)?.description().name;
+    let options = fields.text_map("options")?;
+    if options.as_ref().is_some_and(|options| options.contains_key("version")) {
+        return Err(ApiError::invalid(format!("auth method \"{name}\" does not allow setting a version")));
+    }
+    with_settings(auth_mount(path, name), &fields, options)
+}
+
+/// Creates an auth method mount with default settings. `name` is the type of the method.
+pub fn auth_mount(path: &str, name: &str) -> MountEntry {
+    MountEntry::new(path, name, name, "")
+}
+
+fn requested_type(fields: &Fields<'_>) -> Result<String, ApiError> {
+    let mut requested = fields.text_or_empty("type")?;
+    if requested.is_empty() {
+        requested = fields.text_or_empty("plugin_name")?;
+    }
+    match requested.is_empty() {
+        true => Err(ApiError::invalid("backend type must be specified as a string")),
+        false => Ok(requested),
+    }
+}
+
+fn with_settings(
+    mut mount: MountEntry,
+    fields: &Fields<'_>,
+    options: Option<BTreeMap<String, String>>,
+) -> Result<MountEntry, ApiError> {
+    // Vault shows an empty map if the options are missing, and null if they are null.
+    mount.options = options.or_else(|| (!fields.0.contains_key("options")).then(BTreeMap::new));
+    mount.description = fields.text_or_empty("description")?;
+    mount.local = fields.flag("local")?.unwrap_or(false);
+    mount.seal_wrap = fields.flag("seal_wrap")?.unwrap_or(false);
+    mount.external_entropy_access = fields.flag("external_entropy_access")?.unwrap_or(false);
+    let Some(config) = fields.object("config")?.map(Fields) else { return Ok(mount) };
+    check_identity_token_key(&config)?;
+    check_plugin_version(&mount, &config)?;
+    mount.default_lease_ttl_s = lease_ttl(&config, "default_lease_ttl")?;
+    mount.max_lease_ttl_s = lease_ttl(&config, "max_lease_ttl")?;
+    if mount.max_lease_ttl_s > 0 && mount.default_lease_ttl_s > mount.max_lease_ttl_s {
+        return Err(ApiError::invalid("given default lease TTL greater than given max lease TTL"));
+    }
+    mount.force_no_cache = config.flag("force_no_cache")?.unwrap_or(false);
+    if let Some(token_type) = token_type(&config)?.filter(|_| mount.is_auth()) {
+        mount.token_type = token_type;
+    }
+    set_lists_and_visibility(&mut mount, &config)?;
+    Ok(mount)
+}
+
+/// Applies the body of `POST sys/mounts/<path>/tune` to the settings of a mount.
+///
+/// # Errors
+/// [`ApiError::Invalid`] for an unknown mount or an invalid setting. The table must not be stored
+/// then.
+pub fn tune(
+    table: &mut MountTable,
+    path: &str,
+    data: &Map<String, Value>,
+    now_ms: u64,
+) -> Result<(), ApiError> {
+    if !path.starts_with("auth/") && is_reserved(path, false) {
+        return Err(ApiError::invalid(format!("cannot tune \"{path}\"")));
+    }
+    let mount = table.mounts.iter_mut().find(|mount| mount.path == path);
+    let mount = mount
+        .ok_or_else(|| ApiError::invalid(format!("tune of path \"{path}\" failed: no mount entry found")))?;
+    let fields = Fields(data);
+    check_plugin_version(mount, &fields)?;
+    check_identity_token_key(&fields)?;
+    // The CLI sends all settings. An empty text means no change.
+    let is_given = |name: &str| fields.value(name).is_some_and(|value| value.as_str() != Some(""));
+    if is_given("default_lease_ttl") {
+        mount.default_lease_ttl_s = lease_ttl(&fields, "default_lease_ttl")?;
+    }
+    if is_given("max_lease_ttl") {
+        mount.max_lease_ttl_s = lease_ttl(&fields, "max_lease_ttl")?;
+    }
+    let (default_s, max_s) = (mount.default_lease_ttl_s, mount.max_lease_ttl_s);
+    if max_s > 0 && default_s > max_s {
+        return Err(ApiError::invalid(format!(
+            "backend max lease TTL of {max_s} would be less than backend default lease TTL of {default_s}"
+        )));
+    }
+    if let Some(description) = fields.text("description")? {
+        mount.description = description;
+    }
+    tune_token_type(mount, &fields)?;
+    set_lists_and_visibility(mount, &fields)?;
+    match fields.pairs("options")? {
+        Some(options) => tune_options(mount, options, now_ms),
+        None => Ok(()),
+    }
+}
+
+fn tune_token_type(mount: &mut MountEntry, fields: &Fields<'_>) -> Result<(), ApiError> {
+    // Clients send back the type that they have read.
+    let Some(token_type) = token_type(fields)?.filter(|sent| *sent != mount.token_type) else {
+        return Ok(());
+    };
+    if !mount.is_auth() {
+        return Err(ApiError::invalid("'token_type' can only be modified on auth mounts"));
+    }
+    if !mount.has_login_roles() {
+        return Err(ApiError::invalid("'token_type' cannot be set for 'token' or 'ns_token' auth mounts"));
+    }
+    mount.token_type = token_type;
+    Ok(())
+}
+
+fn tune_options(
+    mount: &mut MountEntry,
+    changes: BTreeMap<String, String>,
+    now_ms: u64,
+) -> Result<(), ApiError> {
+    if let Some(version) = changes.get("version") {
+        match registry::engine(mount) {
+            Some(engine) => engine.change_version(mount, version, now_ms)?,
+            None => return Err(ApiError::invalid("only kv mounts have a version")),
+        }
+    }
+    let mut options = mount.options.take().unwrap_or_default();
+    for (name, value) in changes {
+        if value.is_empty() && name != "version" {
+            options.remove(&name);
+        } else {
+            options.insert(name, value);
+        }
+    }
+    mount.options = Some(options);
+    Ok(())
+}
+
+/// Returns the effective settings of a mount, as `sys/mounts/<path>/tune` shows them.
+pub fn tuned_json(mount: &MountEntry, server_limits: LeaseLimits) -> Map<String, Value> {
+    let or_server = |own: u64, server: u64| if own == 0 { server } else { own };
+    let mut data = Map::new();
+    let mut set = |name: &str, value: Value| data.insert(name.to_owned(), value);
+    set("default_lease_ttl", or_server(mount.default_lease_ttl_s, server_limits.default_s).into());
+    set("description", mount.description.clone().into());
+    set("force_no_cache", mount.force_no_cache.into());
+    set("max_lease_ttl", or_server(mount.max_lease_ttl_s, server_limits.max_s).into());
+    if let Some(options) = mount.options.as_ref().filter(|options| !options.is_empty()) {
+        set("options", options.iter().map(|(k, v)| (k.clone(), Value::from(v.as_str()))).collect());
+    }
+    if !mount.listing_visibility.is_empty() {
+        set("listing_visibility", mount.listing_visibility.clone().into());
+    }
+    if !mount.token_type.is_empty() {
+        set("token_type", mount.token_type.clone().into());
+    }
+    // Vault shows this list only with the mount itself.
+    data.extend(mount.list_settings().filter(|(name, _)| name != "delegated_auth_accessors"));
+    data
+}
+
+fn check_identity_token_key(fields: &Fields<'_>) -> Result<(), ApiError> {
+    match fields.text_or_empty("identity_token_key")?.as_str() {
+        "" | "default" => Ok(()),
+        _ => Err(ApiError::invalid("identity_token_key names a key that does not exist")),
+    }
+}
+
+/// Refuses any version but that of the built-in engine. A client that selects a version must not
+/// get another one.
+fn check_plugin_version(mount: &MountEntry, fields: &Fields<'_>) -> Result<(), ApiError> {
+    match fields.text_or_empty("plugin_version")?.as_str() {
+        "" | PLUGIN_VERSION => Ok(()),
+        _ => {
+            let kind = if mount.is_auth() { "auth" } else { "secrets" };
+            let text = format!("cannot select non-builtin version of {kind} plugin {}", mount.type_name);
+            Err(ApiError::invalid(text))
+        }
+    }
+}
+
+/// A lease duration in seconds. `"system"` and no value are 0, which stands for the server's.
+fn lease_ttl(fields: &Fields<'_>, name: &str) -> Result<u64, ApiError> {
+    if fields.value(name).and_then(Value::as_str) == Some("system") {
+        return Ok(0);
+    }
+    let seconds = fields.duration_s(name)?.unwrap_or(0);
+    u64::try_from(seconds).map_err(|_| ApiError::invalid("ttl must be positive"))
+}
+
+fn token_type(fields: &Fields<'_>) -> Result<Option<String>, ApiError> {
+    let sent = fields.text("token_type")?.filter(|sent| !sent.is_empty());
+    match sent.as_deref() {
+        None | Some("service" | "batch" | "default-service" | "default-batch") => Ok(sent),
+        Some(_) => Err(ApiError::invalid("invalid value for 'token_type'")),
+    }
+}
+
+fn set_lists_and_visibility(mount: &mut MountEntry, fields: &Fields<'_>) -> Result<(), ApiError> {
+    match fields.text("listing_visibility")? {
+        None => {}
+        Some(sent) if matches!(sent.as_str(), "" | "unauth" | "hidden") => mount.listing_visibility = sent,
+        Some(_) => {
+            return Err(ApiError::invalid("invalid value for \"listing_visibility\": use unauth or hidden"));
+        }
+    }
+    match fields.flag(TRIM_SLASHES)? {
+        Some(true) => drop(mount.name_lists.insert(TRIM_SLASHES.to_owned(), Vec::new())),
+        Some(false) => drop(mount.name_lists.remove(TRIM_SLASHES)),
+        None => {}
+    }
+    for name in NAME_LISTS {
+        match fields.texts(name)? {
+            Some(names) if names.is_empty() => drop(mount.name_lists.remove(name)),
+            Some(names) => drop(mount.name_lists.insert(name.to_owned(), names)),
+            None => {}
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::logical::response::text_to_map;
+
+    fn mount(path: &str, body: &str) -> Result<MountEntry, ApiError> {
+        new_mount(path, &text_to_map(body).unwrap())
+    }
+
+    fn tune(table: &mut MountTable, path: &str, body: &str) -> Result<(), ApiError> {
+        super::tune(table, path, &text_to_map(body).unwrap(), 5)
+    }
+
+    fn table() -> MountTable {
+        let mut table = MountTable::initial(true);
+        table.enable(mount("kv1/", r#"{"type":"kv"}"#).unwrap()).unwrap();
+        table
+    }
+
+    #[test]
+    fn kv_version_comes_from_type_or_options() {
+        for (body, engine, version) in [
+            (r#"{"type":"kv"}"#, "kv-v1", None),
+            (r#"{"type":"kv","options":null}"#, "kv-v1", None),
+            (r#"{"type":"kv","options":{"version":2}}"#, "kv-v2", Some("2")),
+            (r#"{"type":"kv-v1"}"#, "kv-v1", Some("1")),
+            (r#"{"type":"kv-v2"}"#, "kv-v2", Some("2")),
+            (r#"{"type":"generic"}"#, "kv-v1", None),
+        ] {
+            let entry = mount("x/", body).unwrap();
+            assert_eq!(entry.engine, engine, "{body}");
+            let found = entry.options.as_ref().and_then(|options| options.get("version"));
+            assert_eq!(found.map(String::as_str), version, "{body}");
+        }
+        for body in [
+            "{}",
+            r#"{"type":"transit"}"#,
+            r#"{"type":"kv","options":{"version":"3"}}"#,
+            r#"{"type":"generic","options":{"version":"1"}}"#,
+        ] {
+            assert!(matches!(mount("x/", body), Err(ApiError::Invalid(_))), "{body}");
+        }
+    }
+
+    #[test]
+    fn lease_durations_are_read_in_all_notations() {
+        let body =
+            r#"{"type":"kv","config":{"default_lease_ttl":"0s","max_lease_ttl":"1h0m0s","options":null}}"#;
+        let entry = mount("x/", body).unwrap();
+        assert_eq!((entry.default_lease_ttl_s, entry.max_lease_ttl_s), (0, 3_600));
+    }
+
+    #[test]
+    fn missing_and_empty_settings_do_not_change() {
+        let mut table = table();
+        let shown = |table: &MountTable| {
+            let limits = LeaseLimits { default_s: 1, max_s: 2 };
+            Value::Object(tuned_json(table.at("kv1/").unwrap(), limits))
+        };
+        tune(&mut table, "kv1/", r#"{"default_lease_ttl":"1h","max_lease_ttl":7200,"description":"d"}"#)
+            .unwrap();
+        tune(&mut table, "kv1/", r#"{"default_lease_ttl":"","max_lease_ttl":"","options":null}"#).unwrap();
+        let expected =
+            r#"{"default_lease_ttl":3600,"description":"d","force_no_cache":false,"max_lease_ttl":7200}"#;
+        assert_eq!(shown(&table).to_string(), expected);
+        tune(&mut table, "kv1/", r#"{"default_lease_ttl":"system","max_lease_ttl":"system"}"#).unwrap();
+        assert_eq!(shown(&table)["default_lease_ttl"].to_string(), "1");
+    }
+
+    #[test]
+    fn invalid_settings_are_refused() {
+        let mut table = table();
+        for (path, body, text) in [
+            (
+                "kv1/",
+                r#"{"default_lease_ttl":"3h","max_lease_ttl":"1h"}"#,
+                "backend max lease TTL of 3600 would be less than backend default lease TTL of 10800",
+            ),
+            ("no/", "{}", "tune of path \"no/\" failed: no mount entry found"),
+            ("sys/", "{}", "cannot tune \"sys/\""),
+            ("secret/", r#"{"options":{"version":"1"}}"#, "cannot downgrade mount from version 2"),
+            ("kv1/", r#"{"options":{"version":"3"}}"#, "invalid version provided: use 1 or 2"),
+            ("auth/token/", r#"{"options":{"version":"1"}}"#, "only kv mounts have a version"),
+            ("kv1/", r#"{"default_lease_ttl":-5}"#, "ttl must be positive"),
+        ] {
+            assert_eq!(tune(&mut table.clone(), path, body), Err(ApiError::invalid(text)), "{path} {body}");
+        }
+        assert!(tune(&mut table, "kv1/", r#"{"listing_visibility":"loud"}"#).is_err());
+    }
+}

@@ -1,0 +1,194 @@
+//! `sys/key-status` and `sys/rotate/config`: the barrier key and its automatic rotation.
+
+use bincode::{Decode, Encode};
+use serde_json::{Map, json};
+
+use crate::{
+    barrier::MountId,
+    core::{
+        Core,
+        background::Progress,
+        node::KeyStatus,
+        pipeline::route::{Access, Action, FieldType, Route, route},
+    },
+    logical::{
+        codec,
+        error::ApiError,
+        fields::Fields,
+        request::Operation::{Read, Update},
+        response::ResponseBody,
+        time::{go_duration, rfc3339},
+    },
+    state::transaction::{Transaction, kind},
+};
+
+const PATH: [&str; 2] = ["core", "rotation"];
+/// Maximum number of encryptions with one key.
+///
+/// This is nine tenths of the 2^32 that RFC 8452, section 9, allows for random nonces.
+const MAX_OPERATIONS: i64 = 3_865_470_566;
+const MIN_OPERATIONS: i64 = 1_000_000;
+const MIN_INTERVAL_S: i64 = 24 * 3600;
+/// Maximum number of encryptions that the stored keyring does not count yet.
+///
+/// A crash loses no more of the count.
+const MAX_UNSAVED_ENCRYPTIONS: u64 = 100_000;
+
+/// The endpoints `sys/key-status` and `sys/rotate/config`.
+pub(in crate::core) const ROUTES: &[Route] = &[
+    route("sys/key-status", &[Read], Access::Token, Action::Read(|call, _| call.core.key_status()))
+        .only_fields(&[]),
+    route(
+        "sys/rotate/config",
+        &[Read],
+        Access::Token,
+        Action::Read(|_, txn| {
+            let config = RotationConfig::load(txn)?;
+            let interval = match config.interval_s {
+                0 => json!(0),
+                seconds => json!(go_duration(seconds)),
+            };
+            Ok(ResponseBody::data(Map::from_iter([
+                ("enabled".to_owned(), config.enabled.into()),
+                ("interval".to_owned(), interval),
+                ("max_operations".to_owned(), config.max_operations.into()),
+            ])))
+        }),
+    ),
+    route(
+        "sys/rotate/config",
+        &[Update],
+        Access::Sudo,
+        Action::Write(|call, txn| {
+            let mut config = RotationConfig::load(txn)?;
+            config.change(&call.fields())?;
+            txn.put(MountId::VAULT, &PATH, kind::ROTATION, codec::encode(&config)?)?;
+            Ok(ResponseBody::NoContent)
+        }),
+    )
+    .fields(&[
+        (FieldType::Boolean, &["enabled"]),
+        (FieldType::Integer, &["max_operations"]),
+        (FieldType::String, &["interval"]),
+    ]),
+];
+
+/// The rules for the automatic rotation of the barrier key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
+struct RotationConfig {
+    enabled: bool,
+    max_operations: i64,
+    /// 0 for never.
+    interval_s: i64,
+}
+
+impl Default for RotationConfig {
+    fn default() -> Self {
+        Self { enabled: true, max_operations: MAX_OPERATIONS, interval_s: 0 }
+    }
+}
+
+impl RotationConfig {
+    fn load(txn: &mut Transaction) -> Result<Self, ApiError> {
+        match txn.get(MountId::VAULT, &PATH, kind::ROTATION)? {
+            Some(record) => codec::decode(&record),
+            None => Ok(Self::default()),
+        }
+    }
+
+    fn change(&mut self, fields: &Fields<'_>) -> Result<(), ApiError> {
+        if let Some(enabled) = fields.flag("enabled")? {
+            self.enabled = enabled;
+        }
+        if let Some(max) = fields.integer("max_operations")? {
+            if !(MIN_OPERATIONS..=MAX_OPERATIONS).contains(&max) {
+                return Err(ApiError::invalid(format!(
+                    "max_operations must be in the range [{MIN_OPERATIONS}, {MAX_OPERATIONS}]"
+                )));
+            }
+            self.max_operations = max;
+        }
+        if let Some(interval) = fields.duration_s("interval")? {
+            if interval != 0 && interval < MIN_INTERVAL_S {
+                return Err(ApiError::invalid("interval must be at least 24h, or 0 for no rotation by time"));
+            }
+            self.interval_s = interval;
+        }
+        Ok(())
+    }
+
+    /// The reason to rotate the key now, if there is one.
+    fn due(self, key: KeyStatus, now_ms: u64) -> Option<&'static str> {
+        if !self.enabled {
+            return None;
+        }
+        let age_ms = now_ms.saturating_sub(key.installed_ms);
+        if self.interval_s > 0 && age_ms / 1000 >= self.interval_s.unsigned_abs() {
+            return Some("its interval is over");
+        }
+        (key.encryptions >= self.max_operations.unsigned_abs()).then_some("it was used max_operations times")
+    }
+}
+
+impl Core {
+    fn key_status(&self) -> Result<ResponseBody, ApiError> {
+        let status = self.node.key_status().ok_or(ApiError::Sealed)?;
+        Ok(ResponseBody::data_and_top_level(Map::from_iter([
+            ("encryptions".to_owned(), status.encryptions.into()),
+            ("install_time".to_owned(), rfc3339(status.installed_ms).into()),
+            ("term".to_owned(), status.term.into()),
+        ])))
+    }
+
+    /// Rotates the barrier key if its interval or its number of encryptions is exceeded.
+    ///
+    /// Also stores the number of encryptions. Called on the leader from time to time.
+    ///
+    /// # Errors
+    /// As [`Core::background_step`].
+    pub(in crate::core) async fn rotate_key_if_due(&self) -> Result<Progress, ApiError> {
+        let (unsealed, replica) = self.open()?;
+        if !replica.leadership().borrow().is_self {
+            return Ok(Progress::Done);
+        }
+        let Some(key) = self.node.key_status() else { return Ok(Progress::Done) };
+        let now_ms = replica.cluster_time_ms();
+        let mut txn = Transaction::new(unsealed.barrier.clone(), replica.state(), now_ms);
+        let due = RotationConfig::load(&mut txn)?.due(key, now_ms);
+        if due.is_none() && key.uncounted < MAX_UNSAVED_ENCRYPTIONS {
+            return Ok(Progress::Done);
+        }
+        let maintained = self.node.maintain_keyring(due.is_some()).await?;
+        let Some(why) = due.filter(|_| maintained) else { return Ok(Progress::Done) };
+        tracing::info!(
+            term = key.term,
+            encryptions = key.encryptions,
+            why,
+            "the barrier key was due for rotation"
+        );
+        Ok(Progress::More)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_are_rotated_by_count_and_by_age() {
+        let key = |encryptions| KeyStatus {
+            term: 1,
+            installed_ms: 1_000,
+            encryptions,
+            uncounted: 0,
+            first_installed_ms: 0,
+        };
+        let config =
+            RotationConfig { max_operations: 2_000_000, interval_s: 86_400, ..RotationConfig::default() };
+        assert!(config.due(key(1_999_999), 86_400_999).is_none());
+        assert!(config.due(key(2_000_000), 0).is_some());
+        assert!(config.due(key(0), 86_401_000).is_some());
+        assert!(RotationConfig { enabled: false, ..config }.due(key(u64::MAX), u64::MAX).is_none());
+        assert!(RotationConfig { interval_s: 0, ..config }.due(key(0), u64::MAX).is_none());
+    }
+}

@@ -1,0 +1,181 @@
+//! The trait of secrets engines, and the request that they get.
+
+use serde::Serialize;
+
+use super::route::{self, EngineRoute};
+use crate::{
+    config::LockoutConfig,
+    logical::{
+        error::ApiError,
+        fields::Fields,
+        request::{Operation, Request},
+        response::ResponseBody,
+    },
+    secret::{SecretBytes, SecretString},
+    state::{
+        mounts::{LeaseLimits, MountEntry},
+        transaction::{ListEntry, Transaction},
+    },
+    token::{TokenHash, TokenRecord, Unsealed, token_hash},
+};
+
+/// The names, help text and paths of an engine or auth method.
+pub struct Description {
+    /// Name in the mount table, such as `kv-v2`. It is stored, so it must not change.
+    pub name: &'static str,
+    /// Type with which clients enable the engine, such as `kv`.
+    ///
+    /// It differs from the name only if there are several versions.
+    pub type_name: &'static str,
+    /// First paragraph of `path-help`.
+    pub help: &'static str,
+    /// The paths below a mount. The first one that matches a request handles it.
+    pub routes: &'static [EngineRoute],
+}
+
+/// A secrets engine, or the part of an auth method that is like one.
+pub trait Engine: Sync {
+    /// The description of the engine.
+    fn description(&self) -> &'static Description;
+
+    /// Handles a request to a path below a mount. By default, calls the handler of its route.
+    ///
+    /// # Errors
+    /// The error for the client.
+    fn handle(&self, request: &EngineRequest<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+        route::dispatch(self.description().routes, request, txn)
+    }
+
+    /// Whether the object that a write changes exists. `None` if that makes no difference.
+    ///
+    /// If it does not exist, the client needs the capability `create` instead of `update`.
+    ///
+    /// # Errors
+    /// When the state cannot be read.
+    fn exists(&self, _request: &EngineRequest<'_>, _txn: &mut Transaction) -> Result<Option<bool>, ApiError> {
+        Ok(None)
+    }
+
+    /// Returns the stored form of the name in `<folder>/<name>`. `None` if it has only one form.
+    ///
+    /// Clients can spell some names in several ways. Policies are checked against the stored form.
+    fn canonical_name(&self, _folder: &str, _name: &str) -> Option<String> {
+        None
+    }
+
+    /// Changes the option `version` of a KV mount.
+    ///
+    /// # Errors
+    /// [`ApiError::Invalid`] if the engine has no such version.
+    fn change_version(&self, _mount: &mut MountEntry, _version: &str, _now_ms: u64) -> Result<(), ApiError> {
+        Err(ApiError::invalid("only kv mounts have a version"))
+    }
+
+    /// Deletes some records that are no longer needed. Returns true if there may be more.
+    ///
+    /// The leader calls this in the background.
+    ///
+    /// # Errors
+    /// When the state cannot be read.
+    fn collect_garbage(&self, _mount: &MountEntry, _txn: &mut Transaction) -> Result<bool, ApiError> {
+        Ok(false)
+    }
+}
+
+/// A request to a secrets engine or auth method, with the mount that it belongs to.
+#[derive(Clone, Copy)]
+pub struct EngineRequest<'a> {
+    /// The request as the client sent it.
+    pub original: &'a Request,
+    /// Canonical path below the mount. It ends in a slash if it names a folder.
+    pub path: &'a str,
+    /// The mount.
+    pub mount: &'a MountEntry,
+    /// Default and maximum TTL that apply to the mount.
+    pub limits: LeaseLimits,
+    /// Keys of the unsealed vault.
+    pub unsealed: &'a Unsealed,
+    /// Token of the client. `None` for logins.
+    pub caller: Option<&'a TokenRecord>,
+    /// Lockout settings of the configuration file, which apply unless the mount was tuned.
+    pub lockout: LockoutConfig,
+    /// Path of the route that handles the request.
+    pub(super) route: &'static str,
+}
+
+impl<'a> EngineRequest<'a> {
+    /// Creates a request without a token to `path` below `mount`.
+    pub fn new(
+        original: &'a Request,
+        path: &'a str,
+        mount: &'a MountEntry,
+        server_limits: LeaseLimits,
+        unsealed: &'a Unsealed,
+    ) -> Self {
+        let limits = mount.lease_limits(server_limits);
+        Self {
+            original,
+            path,
+            mount,
+            limits,
+            unsealed,
+            caller: None,
+            lockout: LockoutConfig::default(),
+            route: "",
+        }
+    }
+
+    /// Returns the operation of the request.
+    pub fn operation(&self) -> Operation {
+        self.original.operation
+    }
+
+    /// Returns the fields of the request's body or query.
+    pub fn fields(&self) -> Fields<'a> {
+        Fields(&self.original.data)
+    }
+
+    /// Returns the value of `{name}` in the path of the route.
+    ///
+    /// The value of a final `*` is named `path`.
+    pub fn param(&self, name: &str) -> &'a str {
+        let param = route::params(self.route, self.path).find(|(param, _)| *param == name);
+        debug_assert!(param.is_some(), "{} has no {name}", self.route);
+        param.map_or("", |(_, value)| value)
+    }
+
+    /// Whether the path names a folder, which is also true for the mount itself.
+    pub fn is_folder(&self) -> bool {
+        self.path.is_empty() || self.path.ends_with('/')
+    }
+
+    /// Returns the keyed hash of a secret, such as a secret ID, under which its record is stored.
+    ///
+    /// Neither the path of such a record nor the time of a lookup reveals the secret. `purpose`
+    /// separates the kinds of secrets of a mount. `None` if the text cannot be a token or secret ID.
+    pub fn secret_hash(&self, purpose: &str, secret: &str) -> Option<TokenHash> {
+        if secret.is_empty() {
+            return None;
+        }
+        let named = SecretString::new(format!("{}/{purpose}/{secret}", self.mount.id));
+        token_hash(&self.unsealed.token_key, &named)
+    }
+}
+
+/// Serializes a value as JSON, for storage.
+pub fn to_json_bytes(value: &impl Serialize) -> SecretBytes {
+    let mut text = SecretBytes::default();
+    serde_json::to_writer(&mut text, value).expect("JSON with string keys is written to memory");
+    text
+}
+
+/// Returns the response to a listing of a folder. Names of folders end in a slash.
+pub fn list_response(names: Vec<ListEntry>) -> Result<ResponseBody, ApiError> {
+    let mut keys: Vec<String> = names
+        .into_iter()
+        .map(|ListEntry { name, folder }| if folder { format!("{name}/") } else { name })
+        .collect();
+    // `a` and `a/` may both exist, and `a-b` sorts between them.
+    keys.sort_unstable();
+    ResponseBody::keys(keys)
+}

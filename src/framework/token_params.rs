@@ -1,0 +1,226 @@
+//! The `token_*` fields that the roles of all auth methods have.
+
+use bincode::{Decode, Encode};
+use serde_json::{Map, Value};
+
+use super::EngineRequest;
+use crate::{
+    config::IpRange,
+    logical::{client_address::without_host_masks, error::ApiError, fields::Fields},
+    policy::FORMER_NAMES,
+    token::{TokenRecord, TokenRequest, TokenType, normalize_policies},
+};
+
+/// The names of the `token_*` request fields, and their former names in Vault.
+///
+/// For [`EngineRoute::with_fields`].
+///
+/// [`EngineRoute::with_fields`]: super::EngineRoute::with_fields
+pub const TOKEN_FIELDS: &[&str] = &[
+    "token_bound_cidrs",
+    "token_explicit_max_ttl",
+    "token_max_ttl",
+    "token_no_default_policy",
+    "token_num_uses",
+    "token_period",
+    "token_policies",
+    "token_ttl",
+    "token_type",
+    "bound_cidrs",
+    "max_ttl",
+    "period",
+    "policies",
+    "ttl",
+];
+
+/// The `token_*` settings of a role, which its tokens get.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
+pub struct TokenParams {
+    /// Lifetime of a token in seconds, 0 for the default of the mount.
+    pub ttl_s: u64,
+    /// Longest lifetime with renewals in seconds, 0 for that of the mount.
+    pub max_ttl_s: u64,
+    /// Longest lifetime in seconds that also holds for periodic tokens, 0 for none.
+    pub explicit_max_ttl_s: u64,
+    /// Lifetime after each renewal of a periodic token in seconds, 0 for other tokens.
+    pub period_s: u64,
+    /// Policies as the client wrote them. Tokens get them sorted and in lower case.
+    pub policies: Vec<String>,
+    /// Addresses and ranges from which clients can log in and use the token. Empty for all.
+    pub bound_cidrs: Vec<String>,
+    /// Whether tokens do not get the policy `default`.
+    pub no_default_policy: bool,
+    /// Number of requests that a token can be used for, 0 for no limit.
+    pub num_uses: u64,
+    /// `default`, `service`, `batch`, `default-service` or `default-batch`. Empty is `default`.
+    pub token_type: String,
+    /// Field names that the client has used, and that change how the role is shown.
+    ///
+    /// A field with a deprecated name, such as `ttl` for `token_ttl`, is shown under both names.
+    /// See also [`TokenParams::list_json`].
+    pub used_names: Vec<String>,
+}
+
+const TYPES: [&str; 6] = ["", "default", "service", "batch", "default-service", "default-batch"];
+
+/// Returns the list of IP addresses and CIDR ranges in a request field. `None` if it is missing.
+///
+/// # Errors
+/// [`ApiError::Invalid`] if one cannot be read.
+pub fn cidrs(fields: &Fields<'_>, name: &str) -> Result<Option<Vec<String>>, ApiError> {
+    let sent = fields.texts(name)?;
+    for range in sent.iter().flatten() {
+        IpRange::parse(range).map_err(|_| {
+            ApiError::invalid(format!(
+                "{name} has an entry that is neither an IP address nor a range such as 10.0.0.0/8"
+            ))
+        })?;
+    }
+    Ok(sent)
+}
+
+impl TokenParams {
+    /// Applies the `token_*` fields of a request to these settings.
+    ///
+    /// # Errors
+    /// [`ApiError::Invalid`]. Some settings may be changed then, so the role must not be stored.
+    pub fn change(&mut self, fields: &Fields<'_>) -> Result<(), ApiError> {
+        for (new, old) in FORMER_NAMES {
+            let (has_new, has_old) = (fields.value(new).is_some(), fields.value(old).is_some());
+            if has_old {
+                self.mark_used(old);
+            } else if has_new {
+                self.used_names.retain(|name| name != old);
+            }
+            let name = if has_new || !has_old { new } else { old };
+            match new {
+                "token_ttl" => self.ttl_s = fields.ttl_s(name)?.unwrap_or(self.ttl_s),
+                "token_max_ttl" => self.max_ttl_s = fields.ttl_s(name)?.unwrap_or(self.max_ttl_s),
+                "token_period" => self.period_s = fields.ttl_s(name)?.unwrap_or(self.period_s),
+                "token_policies" => {
+                    if let Some(policies) = fields.texts(name)? {
+                        self.policies = policies;
+                    }
+                }
+                _ => {
+                    if let Some(ranges) = cidrs(fields, name)? {
+                        self.bound_cidrs = without_host_masks(&ranges);
+                    }
+                }
+            }
+        }
+        self.explicit_max_ttl_s = fields.ttl_s("token_explicit_max_ttl")?.unwrap_or(self.explicit_max_ttl_s);
+        self.no_default_policy = fields.flag("token_no_default_policy")?.unwrap_or(self.no_default_policy);
+        if let Some(uses) = fields.integer("token_num_uses")? {
+            self.num_uses =
+                u64::try_from(uses).map_err(|_| ApiError::invalid("'token_num_uses' cannot be negative"))?;
+        }
+        if let Some(kind) = fields.text("token_type")? {
+            if !TYPES.contains(&kind.as_str()) {
+                return Err(ApiError::invalid("invalid 'token_type' value"));
+            }
+            self.token_type = kind;
+        }
+        if self.max_ttl_s > 0 && self.ttl_s > self.max_ttl_s {
+            return Err(ApiError::invalid("'token_ttl' cannot be greater than 'token_max_ttl'"));
+        }
+        if self.token_type == "batch" && self.period_s > 0 {
+            return Err(ApiError::invalid(
+                "'token_type' cannot be 'batch' when set to generate periodic tokens",
+            ));
+        }
+        if self.token_type == "batch" && self.num_uses > 0 {
+            return Err(ApiError::invalid(
+                "'token_type' cannot be 'batch' when set to generate tokens with limited use count",
+            ));
+        }
+        Ok(())
+    }
+
+    /// Records that the client has sent the field `name`.
+    pub fn mark_used(&mut self, name: &str) {
+        if !self.is_used(name) {
+            self.used_names.push(name.to_owned());
+        }
+    }
+
+    fn is_used(&self, name: &str) -> bool {
+        self.used_names.iter().any(|used| used == name)
+    }
+
+    /// Returns the list `name` of a role as Vault shows it: null if the client has never sent it.
+    pub fn list_json(&self, name: &str, list: &[String]) -> Value {
+        if list.is_empty() && !self.is_used(name) { Value::Null } else { list.into() }
+    }
+
+    /// Adds the `token_*` fields to the JSON response to a read of the role.
+    pub fn add_to(&self, data: &mut Map<String, Value>) {
+        let kind = if self.token_type.is_empty() { "default" } else { &self.token_type };
+        let fields: [(&str, Value); 9] = [
+            ("token_bound_cidrs", self.bound_cidrs.clone().into()),
+            ("token_explicit_max_ttl", self.explicit_max_ttl_s.into()),
+            ("token_max_ttl", self.max_ttl_s.into()),
+            ("token_no_default_policy", self.no_default_policy.into()),
+            ("token_num_uses", self.num_uses.into()),
+            ("token_period", self.period_s.into()),
+            ("token_policies", self.policies.clone().into()),
+            ("token_ttl", self.ttl_s.into()),
+            ("token_type", kind.into()),
+        ];
+        for (name, value) in fields {
+            let old = FORMER_NAMES.iter().find(|(new, _)| *new == name).map(|(_, old)| *old);
+            let is_empty = value.as_u64() == Some(0) || value.as_array().is_some_and(Vec::is_empty);
+            if let Some(old) = old.filter(|old| self.is_used(old) && !is_empty) {
+                data.insert(old.to_owned(), value.clone());
+            }
+            data.insert(name.to_owned(), value);
+        }
+    }
+
+    /// Returns the parameters for the new token of a login. `role` is the name of the role or user.
+    pub fn token_request(&self, role: &str, login: &EngineRequest<'_>) -> TokenRequest {
+        // `service` and `batch` on the mount override the role. Its `default-*` types hold if the
+        // role has none.
+        let kind = match (login.mount.token_type.as_str(), self.token_type.as_str()) {
+            (mount @ ("service" | "batch"), _) | (mount, "" | "default") => mount,
+            (_, own) => own,
+        };
+        let batch = matches!(kind, "batch" | "default-batch");
+        TokenRequest {
+            policies: self.policies.clone(),
+            no_default_policy: self.no_default_policy,
+            token_type: if batch { TokenType::Batch } else { TokenType::Service },
+            ttl_s: self.ttl_s,
+            max_ttl_s: self.max_ttl_s,
+            explicit_max_ttl_s: self.explicit_max_ttl_s,
+            period_s: self.period_s,
+            num_uses: self.num_uses,
+            bound_cidrs: self.bound_cidrs.clone(),
+            mount: Some(login.mount.id),
+            role: role.to_owned(),
+            ..TokenRequest::new(login.original.path.as_str(), login.limits)
+        }
+    }
+
+    /// Returns the token `record` with the current TTL settings of its role.
+    pub fn renewed(&self, record: &TokenRecord) -> TokenRecord {
+        let creation_ttl_s = if self.ttl_s > 0 { self.ttl_s } else { record.creation_ttl_s };
+        TokenRecord { period_s: self.period_s, max_ttl_s: self.max_ttl_s, creation_ttl_s, ..record.clone() }
+    }
+
+    /// Like `renewed`, but fails if the policies of the role have changed since the login.
+    ///
+    /// # Errors
+    /// [`ApiError::Invalid`] if the policies have changed.
+    pub fn renewed_with_same_policies(&self, record: &TokenRecord) -> Result<TokenRecord, ApiError> {
+        let own = |policies: &[String]| {
+            let mut own = normalize_policies(policies, false);
+            own.retain(|name| name != "default");
+            own
+        };
+        match own(&self.policies) == own(&record.policies) {
+            true => Ok(self.renewed(record)),
+            false => Err(ApiError::invalid("policies have changed, not renewing")),
+        }
+    }
+}
