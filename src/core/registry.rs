@@ -5,7 +5,7 @@ use crate::{
     auth,
     barrier::MountId,
     engines::{cubbyhole::Cubbyhole, kv_v1::KvV1, kv_v2::KvV2},
-    framework::{AuthMethod, Engine, EngineRoute, route},
+    framework::{Access, AuthMethod, Engine, EngineRoute, help, route},
     logical::{error::ApiError, request::Operation},
     state::{
         mounts::{MountEntry, MountTable},
@@ -48,39 +48,25 @@ pub fn auth_method(mount: &MountEntry) -> Option<&'static dyn AuthMethod> {
 
 /// Returns the routes below a mount.
 pub fn routes(mount: &MountEntry) -> &'static [EngineRoute] {
-    engine(mount).map_or(&[], |engine| engine.description().routes)
+    engine(mount).map_or(&[], |engine| &engine.description().routes)
 }
 
-/// The route that handles a request to `path` below a mount.
-fn find_route(mount: &MountEntry, path: &str, operation: Operation) -> Option<&'static EngineRoute> {
-    route::find(engine(mount)?.description().routes, path, operation).ok()
+/// Returns the route that handles a request to `path` below a mount.
+pub fn find_route(mount: &MountEntry, path: &str, operation: Operation) -> Option<&'static EngineRoute> {
+    route::find(routes(mount), path, operation).ok()
 }
 
-/// Whether a request to `path` below a mount is a login, which needs no token.
+/// Whether a request to `path` below a mount is a login.
 pub fn is_login(mount: &MountEntry, path: &str, operation: Operation) -> bool {
-    find_route(mount, path, operation).is_some_and(|route| route.is_login)
+    find_route(mount, path, operation).is_some_and(|route| route.access == Access::Login)
 }
 
-/// Returns the text of `path-help` for a mount.
-pub fn help(mount: &MountEntry) -> String {
-    let Some(engine) = engine(mount) else {
-        return "This mount belongs to the server.\n".to_owned();
-    };
-    let description = engine.description();
-    let mut text = format!("{}\n\n## PATHS\n", description.help);
-    for route in description.routes {
-        let path = route.path.replace('{', "<").replace('}', ">").replace('*', "<path>");
-        let operations: Vec<&str> = route.operations.iter().map(|operation| operation.name()).collect();
-        text.push_str(&format!("\n    {path}\n        {}", operations.join(", ")));
-        let fields: Vec<&str> = route.fields.iter().chain(route.common_fields).copied().collect();
-        match fields.as_slice() {
-            [] => {}
-            ["*"] => text.push_str(": any fields"),
-            fields => text.push_str(&format!(": {}", fields.join(", "))),
-        }
-        text.push('\n');
+/// Returns the text of `path-help` for `path` below a mount.
+pub fn help(mount: &MountEntry, path: &str) -> String {
+    match engine(mount).map(Engine::description) {
+        Some(description) => format!("{}\n\n{}", description.help, help::text(&description.routes, "", path)),
+        None => "This mount belongs to the server.\n".to_owned(),
     }
-    text
 }
 
 /// Returns the engines and methods that clients can enable, as pairs such as `("secret", "kv")`.
@@ -178,10 +164,35 @@ mod tests {
     }
 
     #[test]
-    fn prepared_routes_and_logins_run_on_the_leader() {
-        for route in engines().flat_map(|engine| engine.description().routes) {
-            if route.prepare.is_some() || route.is_login {
-                assert!(route.operations.iter().all(|operation| operation.writes()), "{}", route.path);
+    fn paths_without_a_token_are_listed_here() {
+        let mut open = Vec::new();
+        for description in engines().map(Engine::description) {
+            for route in &description.routes {
+                match route.access {
+                    Access::Token | Access::Sudo => {}
+                    access => open.push((description.name, route.path, access)),
+                }
+            }
+        }
+        let login = Access::Login;
+        assert_eq!(
+            open,
+            [("approle", "login", login), ("cert", "login", login), ("userpass", "login/{username}", login)]
+        );
+    }
+
+    #[test]
+    fn logins_run_on_the_leader() {
+        for route in engines().flat_map(|engine| &engine.description().routes) {
+            assert!(route.action.writes || route.access != Access::Login, "{}", route.path);
+        }
+    }
+
+    #[test]
+    fn every_field_has_a_help_text() {
+        for route in engines().flat_map(|engine| &engine.description().routes) {
+            for (name, schema) in route.fields.schemas() {
+                assert!(schema["description"].is_string(), "{} {name}", route.path);
             }
         }
     }

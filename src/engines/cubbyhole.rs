@@ -1,11 +1,16 @@
 //! The cubbyhole: secrets of one token. They are deleted with the token, and no other token sees
 //! them.
 
+use std::sync::LazyLock;
+
 use crate::{
     barrier::MountId,
-    framework::{ANY_FIELDS, Description, Engine, EngineRequest, list_response, route, to_json_bytes},
+    framework::{
+        Access, Description, Engine, EngineRequest, list_response, reads, route, to_json_bytes, writes,
+    },
     logical::{
         error::ApiError,
+        fields::AnyFields,
         path::segments,
         request::Operation::{self, Delete, List, Read, Update},
         response::{ResponseBody, text_to_map},
@@ -17,22 +22,19 @@ use crate::{
 /// The secrets engine cubbyhole, which stores secrets of a single token.
 pub struct Cubbyhole;
 
-static DESCRIPTION: Description = Description {
+static DESCRIPTION: LazyLock<Description> = LazyLock::new(|| Description {
     name: "cubbyhole",
     type_name: "cubbyhole",
     help: "The cubbyhole holds secrets of one token. They end with the token, and no other token sees them.",
-    routes: &[route("*", &[Read, List, Update, Delete], ANY_FIELDS, handle)],
-};
+    routes: vec![
+        route("*", &[Read, List], Access::Token, reads(handle)),
+        route("*", &[Update, Delete], Access::Token, writes(handle)).exists(exists),
+    ],
+});
 
 impl Engine for Cubbyhole {
     fn description(&self) -> &'static Description {
         &DESCRIPTION
-    }
-
-    fn exists(&self, request: &EngineRequest<'_>, txn: &mut Transaction) -> Result<Option<bool>, ApiError> {
-        let Some(owner) = owner(request) else { return Ok(None) };
-        let path: Vec<&str> = [CUBBYHOLE, &owner].into_iter().chain(segments(request.path)).collect();
-        Ok(Some(txn.get(MountId::VAULT, &path, kind::ENGINE)?.is_some()))
     }
 }
 
@@ -41,7 +43,17 @@ fn owner(request: &EngineRequest<'_>) -> Option<String> {
     token_hash(&request.unsealed.token_key, request.original.token.as_ref()?).map(hex::encode)
 }
 
-fn handle(request: &EngineRequest<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn exists(request: &EngineRequest<'_>, txn: &mut Transaction) -> Result<bool, ApiError> {
+    let Some(owner) = owner(request) else { return Ok(true) };
+    let path: Vec<&str> = [CUBBYHOLE, &owner].into_iter().chain(segments(request.path)).collect();
+    Ok(txn.get(MountId::VAULT, &path, kind::ENGINE)?.is_some())
+}
+
+fn handle(
+    request: &EngineRequest<'_>,
+    _: AnyFields,
+    txn: &mut Transaction,
+) -> Result<ResponseBody, ApiError> {
     if !request.caller.is_some_and(|token| token.token_type == TokenType::Service) {
         return Err(ApiError::invalid(
             "cubbyhole operations are only supported by \"service\" or enterprise type tokens",

@@ -1,12 +1,17 @@
 //! KV version 1: a path holds an object, and a write replaces it.
 
+use std::sync::LazyLock;
+
 use serde_json::Value;
 
 use crate::{
     barrier::MountId,
-    framework::{ANY_FIELDS, Description, Engine, EngineRequest, list_response, route, to_json_bytes},
+    framework::{
+        Access, Description, Engine, EngineRequest, list_response, reads, route, to_json_bytes, writes,
+    },
     logical::{
         error::ApiError,
+        fields::AnyFields,
         path::segments,
         request::{
             Operation::{self, Delete, List, Read, Update},
@@ -24,22 +29,20 @@ use crate::{
 /// The secrets engine KV version 1.
 pub struct KvV1;
 
-static DESCRIPTION: Description = Description {
+static DESCRIPTION: LazyLock<Description> = LazyLock::new(|| Description {
     name: "kv-v1",
     type_name: "kv",
     help: "Key/value store without versions. A path holds an object, and a write replaces it.\n\
            The field ttl or lease is the time in which clients should read a secret again.",
-    routes: &[route("*", &[Read, List, Update, Delete], ANY_FIELDS, handle)],
-};
+    routes: vec![
+        route("*", &[Read, List], Access::Token, reads(handle)),
+        route("*", &[Update, Delete], Access::Token, writes(handle)).exists(exists),
+    ],
+});
 
 impl Engine for KvV1 {
     fn description(&self) -> &'static Description {
         &DESCRIPTION
-    }
-
-    fn exists(&self, request: &EngineRequest<'_>, txn: &mut Transaction) -> Result<Option<bool>, ApiError> {
-        let path: Vec<&str> = segments(request.path).collect();
-        Ok(Some(!path.is_empty() && txn.get(request.mount.id, &path, kind::KV1)?.is_some()))
     }
 
     fn change_version(&self, mount: &mut MountEntry, version: &str, now_ms: u64) -> Result<(), ApiError> {
@@ -56,7 +59,16 @@ impl Engine for KvV1 {
     }
 }
 
-fn handle(request: &EngineRequest<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn exists(request: &EngineRequest<'_>, txn: &mut Transaction) -> Result<bool, ApiError> {
+    let path: Vec<&str> = segments(request.path).collect();
+    Ok(!path.is_empty() && txn.get(request.mount.id, &path, kind::KV1)?.is_some())
+}
+
+fn handle(
+    request: &EngineRequest<'_>,
+    _: AnyFields,
+    txn: &mut Transaction,
+) -> Result<ResponseBody, ApiError> {
     let mount = request.mount.id;
     let path: Vec<&str> = segments(request.path).collect();
     match request.operation() {

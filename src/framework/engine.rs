@@ -2,12 +2,11 @@
 
 use serde::Serialize;
 
-use super::route::{self, EngineRoute};
+use super::{EngineRoute, dispatch, route};
 use crate::{
     config::LockoutConfig,
     logical::{
         error::ApiError,
-        fields::Fields,
         request::{Operation, Request},
         response::ResponseBody,
     },
@@ -30,12 +29,12 @@ pub struct Description {
     /// First paragraph of `path-help`.
     pub help: &'static str,
     /// The paths below a mount. The first one that matches a request handles it.
-    pub routes: &'static [EngineRoute],
+    pub routes: Vec<EngineRoute>,
 }
 
 /// A secrets engine, or the part of an auth method that is like one.
 pub trait Engine: Sync {
-    /// The description of the engine.
+    /// The description of the engine. It is built once, in a `static`.
     fn description(&self) -> &'static Description;
 
     /// Handles a request to a path below a mount. By default, calls the handler of its route.
@@ -43,17 +42,7 @@ pub trait Engine: Sync {
     /// # Errors
     /// The error for the client.
     fn handle(&self, request: &EngineRequest<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
-        route::dispatch(self.description().routes, request, txn)
-    }
-
-    /// Whether the object that a write changes exists. `None` if that makes no difference.
-    ///
-    /// If it does not exist, the client needs the capability `create` instead of `update`.
-    ///
-    /// # Errors
-    /// When the state cannot be read.
-    fn exists(&self, _request: &EngineRequest<'_>, _txn: &mut Transaction) -> Result<Option<bool>, ApiError> {
-        Ok(None)
+        dispatch(&self.description().routes, request, txn)
     }
 
     /// Returns the stored form of the name in `<folder>/<name>`. `None` if it has only one form.
@@ -95,7 +84,7 @@ pub struct EngineRequest<'a> {
     pub limits: LeaseLimits,
     /// Keys of the unsealed vault.
     pub unsealed: &'a Unsealed,
-    /// Token of the client. `None` for logins.
+    /// Token of the client. `None` on public paths and for logins.
     pub caller: Option<&'a TokenRecord>,
     /// Lockout settings of the configuration file, which apply unless the mount was tuned.
     pub lockout: LockoutConfig,
@@ -128,11 +117,6 @@ impl<'a> EngineRequest<'a> {
     /// Returns the operation of the request.
     pub fn operation(&self) -> Operation {
         self.original.operation
-    }
-
-    /// Returns the fields of the request's body or query.
-    pub fn fields(&self) -> Fields<'a> {
-        Fields(&self.original.data)
     }
 
     /// Returns the value of `{name}` in the path of the route.

@@ -2,15 +2,18 @@
 //!
 //! Reading order: [`Engine`], [`mod@route`], [`AuthMethod`]. `CONTRIBUTING.md` has an example.
 
+mod action;
 mod auth_method;
 mod engine;
+pub mod help;
 pub mod lockout;
 pub mod openapi;
 pub mod route;
 pub mod token_params;
 
 pub use self::{
+    action::{EngineRoute, dispatch, reads, writes},
     auth_method::{AuthMethod, login_response},
     engine::{Description, Engine, EngineRequest, list_response, to_json_bytes},
-    route::{ANY_FIELDS, EngineRoute, route},
+    route::{Access, route},
 };

@@ -1,79 +1,113 @@
-//! Paths of mounts for the OpenAPI document.
+//! The OpenAPI document, made from routes.
 
 use serde_json::{Map, Value, json};
 
-use super::{ANY_FIELDS, EngineRoute};
-use crate::{
-    logical::{page, request::Operation},
-    state::mounts::MountEntry,
-};
+use super::route::{Access, Route, params};
+use crate::logical::{page, request::Operation};
 
-/// Returns the OpenAPI descriptions of the paths below a mount.
-///
-/// As in Vault, a listing has a path of its own that ends in a slash.
-pub fn paths(mount: &MountEntry, routes: &[EngineRoute]) -> Map<String, Value> {
-    let mut paths = Map::new();
-    for route in routes {
-        for operation in route.operations {
-            let path = format!("/{}{}", mount.path, route.path.replace('*', "{path}"));
-            let (path, method) = match operation {
-                Operation::Read => (path, "get"),
-                Operation::List => (path + "/", "get"),
-                Operation::Update => (path, "post"),
-                Operation::Patch => (path, "patch"),
-                Operation::Delete => (path, "delete"),
-                Operation::Help => continue,
-            };
-            let description = describe(&path, *operation, route, mount);
-            let common = describe_path(&path, route);
-            let entry = paths.entry(path).or_insert(common);
-            entry[method] = description;
+/// An OpenAPI 3.0 document.
+#[derive(Default)]
+pub struct Document {
+    paths: Map<String, Value>,
+}
+
+impl Document {
+    /// Adds the routes below a mount, such as `secret/`. The routes of the vault itself have `""`.
+    pub fn add<A>(&mut self, mount: &str, routes: &[Route<A>]) {
+        for route in routes {
+            let path = format!("/{mount}{}", route.path.replace('*', "{path}"));
+            for operation in route.operations {
+                // As in Vault, the listing of an engine has a path of its own that ends in a slash.
+                let slash = if *operation == Operation::List && !mount.is_empty() { "/" } else { "" };
+                let path = format!("{path}{slash}");
+                let entry = self.paths.entry(&path).or_insert_with(|| json!({}));
+                describe_path(entry, route);
+                describe_operation(entry, &path, *operation, route);
+            }
         }
     }
-    paths
-}
 
-/// The part of the description that all operations on a path share.
-fn describe_path(path: &str, route: &EngineRoute) -> Value {
-    let names = path.split('/').filter_map(|segment| segment.strip_prefix('{')?.strip_suffix('}'));
-    let parameters = names
-        .map(|name| json!({ "in": "path", "name": name, "required": true, "schema": { "type": "string" } }));
-    let mut entry = json!({ "parameters": parameters.collect::<Vec<_>>() });
-    if route.is_login {
-        entry["x-vault-unauthenticated"] = json!(true);
+    /// Returns the document as JSON. `version` is that of the server.
+    pub fn into_json(self, version: &str) -> Value {
+        json!({
+            "components": { "schemas": { "Errors": {
+                "type": "object",
+                "properties": { "errors": { "type": "array", "items": { "type": "string" } } },
+            } } },
+            "info": {
+                "description": "HTTP API of Keystead, compatible with Vault's. All paths are below `/v1`.",
+                "license": { "name": "Apache-2.0" },
+                "title": "Keystead API",
+                "version": version,
+            },
+            "openapi": "3.0.2",
+            "paths": self.paths,
+            "servers": [{ "url": "/v1" }],
+        })
     }
-    entry
 }
 
-/// The description of one operation.
-fn describe(path: &str, operation: Operation, route: &EngineRoute, mount: &MountEntry) -> Value {
-    let errors = json!({ "$ref": "#/components/schemas/Errors" });
+/// Adds what all operations on a path share.
+fn describe_path<A>(entry: &mut Value, route: &Route<A>) {
+    let parameters = params(route.path, "").map(
+        |(name, _)| json!({ "in": "path", "name": name, "required": true, "schema": { "type": "string" } }),
+    );
+    let parameters: Vec<Value> = parameters.collect();
+    if !parameters.is_empty() {
+        entry["parameters"] = parameters.into();
+    }
+    match route.access {
+        Access::Sudo => entry["x-vault-sudo"] = true.into(),
+        Access::Public | Access::Login | Access::OptionalToken => {
+            entry["x-vault-unauthenticated"] = true.into()
+        }
+        Access::Token | Access::KeyShares | Access::ClusterMember | Access::OfEngine => {}
+    }
+}
+
+fn describe_operation<A>(entry: &mut Value, path: &str, operation: Operation, route: &Route<A>) {
+    let method = match operation {
+        Operation::Read | Operation::List => "get",
+        Operation::Update => "post",
+        Operation::Patch => "patch",
+        Operation::Delete => "delete",
+        // All paths support it, with the query `help=1`.
+        Operation::Help => return,
+    };
+    let tag = [("/auth/", "auth"), ("/sys/", "system")].into_iter().find(|(area, _)| path.starts_with(area));
     let mut description = json!({
         "operationId": format!("{}{}", operation.name(), path.replace('/', "-")),
         "responses": {
             "200": { "description": "OK" },
             "default": {
-                "content": { "application/json": { "schema": errors } },
+                "content": { "application/json": { "schema": { "$ref": "#/components/schemas/Errors" } } },
                 "description": "The request failed. `errors` says why.",
             },
         },
-        "tags": [if mount.is_auth() { "auth" } else { "secrets" }],
+        "tags": [tag.map_or("secrets", |(_, tag)| tag)],
     });
-    if operation == Operation::List {
-        description["parameters"] = page::openapi_parameters(true);
-    }
     if operation.writes() {
         description["responses"]["204"] = json!({ "description": "OK, without a body" });
     }
-    if matches!(operation, Operation::Update | Operation::Patch) {
-        let mut schema = json!({ "type": "object" });
-        if route.fields != ANY_FIELDS {
-            let fields = route.fields.iter().chain(route.common_fields);
-            schema["properties"] = fields.map(|name| ((*name).to_owned(), json!({}))).collect();
+    let query =
+        route.fields.schemas().map(|(name, schema)| json!({ "in": "query", "name": name, "schema": schema }));
+    let query: Vec<Value> = query.collect();
+    match operation {
+        // If a path can be read and listed, the query `list` selects the operation.
+        Operation::Read | Operation::List if entry.get("get").is_some() => {
+            description["parameters"] = page::openapi_parameters(false);
         }
-        description["requestBody"] = json!({ "content": { "application/json": { "schema": schema } } });
+        Operation::List => description["parameters"] = page::openapi_parameters(true),
+        Operation::Read if route.operations.len() == 1 && !query.is_empty() => {
+            description["parameters"] = query.into()
+        }
+        Operation::Update | Operation::Patch => {
+            let schema = route.fields.body_schema();
+            description["requestBody"] = json!({ "content": { "application/json": { "schema": schema } } });
+        }
+        _ => {}
     }
-    description
+    entry[method] = description;
 }
 
 #[cfg(test)]
@@ -81,10 +115,12 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
-    use crate::core::registry;
+    use crate::{core::registry, state::mounts::MountEntry};
 
     fn paths(mount: &MountEntry) -> Map<String, Value> {
-        super::paths(mount, registry::routes(mount))
+        let mut document = Document::default();
+        document.add(&mount.path, registry::routes(mount));
+        document.paths
     }
 
     #[test]

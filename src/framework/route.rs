@@ -1,71 +1,104 @@
-//! Routes of engines and auth methods: which function handles which path.
+//! The declaration of an endpoint. `sys/`, secrets engines and auth methods all use it.
+//!
+//! ```text
+//! route("keys/{name}", &[Update], Access::Token, writes(create_key))
+//! ```
+//!
+//! A route has a path, operations, the callers that may use it, and a [`Handler`]. The handler says
+//! where the request runs, whatever its HTTP method. The type of its second parameter declares the
+//! fields of the request: see [`crate::logical::fields`].
 
-use super::EngineRequest;
-use crate::{
-    logical::{error::ApiError, request::Operation, response::ResponseBody},
-    state::{preparation::Preparation, transaction::Transaction},
+use crate::logical::{
+    error::ApiError,
+    fields::{FieldList, RequestFields},
+    request::{Operation, Request},
+    response::ResponseBody,
 };
 
-/// Marks a route that accepts every request field.
-pub const ANY_FIELDS: &[&str] = &["*"];
+/// Which callers may use an endpoint. Engines use the first four.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Access {
+    /// Every client, without a token.
+    Public,
+    /// Every client, to get a token. Quotas and metrics count the request as a login.
+    Login,
+    /// Clients with a token whose policies allow the request.
+    Token,
+    /// Clients with a token whose policies allow the request and grant `sudo`.
+    Sudo,
+    /// Every client. A valid token shows more.
+    OptionalToken,
+    /// Key holders, who authorize the request with their key shares. They also need a token whose
+    /// policies allow the request, unless `enable_unauthenticated_access` in the configuration file
+    /// names the endpoint.
+    KeyShares,
+    /// Nodes of this cluster. For clients the path does not exist.
+    ClusterMember,
+    /// The route of the mounted engine decides. If it has none, as `Token`.
+    OfEngine,
+}
 
-/// A function that handles a request of an engine in a transaction.
-pub type Handler = fn(&EngineRequest<'_>, &mut Transaction) -> Result<ResponseBody, ApiError>;
-/// A function that starts slow work for a request, such as hashing, before its transaction.
-pub type Prepare = fn(&EngineRequest<'_>, &mut Transaction) -> Result<Preparation, ApiError>;
-
-/// A path of an engine or auth method, with the function that handles its requests.
+/// A function that handles requests, with the fields that it takes.
 #[derive(Clone, Copy)]
-pub struct EngineRoute {
-    /// Path below the mount. `{name}` is one segment. A final `*` is the rest of the path.
+pub struct Handler<A> {
+    action: A,
+    fields: &'static FieldList,
+}
+
+impl<A> Handler<A> {
+    /// Creates a handler whose `action` parses the fields `F`.
+    ///
+    /// Its memory is never freed, so a table of routes is built once, in a `static`.
+    pub fn new<F: RequestFields>(action: A) -> Self {
+        Self { action, fields: Box::leak(Box::new(FieldList::of::<F>())) }
+    }
+}
+
+/// An endpoint. `A` is the kind of its function: that of an engine, or that of the vault itself.
+#[derive(Clone, Copy)]
+pub struct Route<A> {
+    /// The path, for an engine below its mount. `{name}` is one segment. A final `*` is the rest.
     ///
     /// After other segments, the rest can be empty only in a listing.
     pub path: &'static str,
-    /// The operations that this route handles. Several routes can have the same path.
+    /// The operations that the route is for. Another route may have the same path and others.
     pub operations: &'static [Operation],
-    /// Names of the request fields. A response with a body warns about others.
-    pub fields: &'static [&'static str],
-    /// More request fields, in a list that several routes share.
-    pub common_fields: &'static [&'static str],
-    /// Whether this is a login, which needs no token.
-    pub is_login: bool,
-    /// Starts slow work before the transaction, if the route needs it.
-    pub prepare: Option<Prepare>,
-    /// Handles the request.
-    pub handler: Handler,
+    /// The callers that may use it.
+    pub access: Access,
+    /// The function that handles a request, and where it runs.
+    pub action: A,
+    /// The fields of the body, or of the query where there is no body.
+    pub fields: &'static FieldList,
+    /// Whether a response with a body warns about other fields. That is the default.
+    pub warns_of_unknown_fields: bool,
+    /// Whether field names are matched without regard to case.
+    ///
+    /// Vault decodes these bodies into Go structures.
+    pub ignores_field_case: bool,
 }
 
-/// Creates a route that needs a token.
-pub const fn route(
+/// Declares an endpoint.
+pub fn route<A>(
     path: &'static str,
     operations: &'static [Operation],
-    fields: &'static [&'static str],
-    handler: Handler,
-) -> EngineRoute {
-    EngineRoute { path, operations, fields, common_fields: &[], is_login: false, prepare: None, handler }
+    access: Access,
+    handler: Handler<A>,
+) -> Route<A> {
+    let Handler { action, fields } = handler;
+    Route {
+        path,
+        operations,
+        access,
+        action,
+        fields,
+        warns_of_unknown_fields: true,
+        ignores_field_case: false,
+    }
 }
 
-impl EngineRoute {
-    /// Adds request fields that several routes share.
-    pub const fn with_fields(self, common_fields: &'static [&'static str]) -> Self {
-        Self { common_fields, ..self }
-    }
-
-    /// Marks the route as a login, which needs no token.
-    pub const fn login(self) -> Self {
-        Self { is_login: true, ..self }
-    }
-
-    /// Adds slow work before the transaction, such as a question to another server.
-    ///
-    /// The handler gets the result from [`Transaction::prepared`]. Only for operations that write,
-    /// because these run on the leader.
-    pub const fn prepare(self, prepare: Prepare) -> Self {
-        Self { prepare: Some(prepare), ..self }
-    }
-
-    /// Whether the path of the route matches a path below a mount.
-    fn matches(&self, path: &str, operation: Operation) -> bool {
+impl<A> Route<A> {
+    /// Whether the path of the route matches the path of a request. A listing ends in a slash.
+    pub fn matches(&self, path: &str, operation: Operation) -> bool {
         let is_list = operation == Operation::List;
         let path = if is_list { path.strip_suffix('/').unwrap_or(path) } else { path };
         let mut values = path.split('/');
@@ -79,18 +112,18 @@ impl EngineRoute {
         values.next().is_none()
     }
 
-    /// Warnings about fields that the route does not know, and about fields that are part of the
-    /// path.
-    fn field_warnings(&self, request: &EngineRequest<'_>) -> Vec<String> {
-        if self.fields == ANY_FIELDS || request.operation() == Operation::Delete {
-            return Vec::new();
+    /// Adds warnings about the fields of a request to its response. `path` has matched the route.
+    pub fn add_field_warnings(&self, body: ResponseBody, request: &Request, path: &str) -> ResponseBody {
+        // As in Vault, these warnings never turn the status 204 into 200. Clients depend on that.
+        let is_silent = matches!(body, ResponseBody::NoContent) || request.operation == Operation::Delete;
+        if is_silent || request.data.is_empty() || !self.warns_of_unknown_fields || self.fields.accepts_any {
+            return body;
         }
-        let params = || params(self.path, request.path).map(|(name, _)| name);
-        let mut known: Vec<&str> =
-            self.fields.iter().chain(self.common_fields).copied().chain(params()).collect();
-        known.extend(request.original.common_fields());
-        let mut warnings = request.fields().unknown_warning(&known);
-        let replaced: Vec<&str> = params().filter(|name| request.original.data.contains_key(*name)).collect();
+        let params = || params(self.path, path).map(|(name, _)| name);
+        let is_known =
+            |name: &str| params().any(|param| param == name) || request.common_fields().contains(&name);
+        let mut warnings = Vec::from_iter(self.fields.unknown_warning(&request.data, is_known));
+        let replaced: Vec<&str> = params().filter(|name| request.data.contains_key(*name)).collect();
         if !replaced.is_empty() {
             warnings.push(format!(
                 "Endpoint replaced the value of these parameters with the values captured from the \
@@ -98,15 +131,14 @@ impl EngineRoute {
                 replaced.join(" ")
             ));
         }
-        warnings
+        body.with_warnings(warnings)
     }
 }
 
 /// Returns the names and values of the variable segments of `route` in `path`.
-pub(crate) fn params<'a>(
-    route: &'static str,
-    path: &'a str,
-) -> impl Iterator<Item = (&'static str, &'a str)> {
+///
+/// The value of a final `*` is named `path`.
+pub fn params<'a>(route: &'static str, path: &'a str) -> impl Iterator<Item = (&'static str, &'a str)> {
     let mut rest = path;
     route.split('/').filter_map(move |segment| {
         if segment == "*" {
@@ -125,39 +157,17 @@ pub(crate) fn params<'a>(
 ///
 /// # Errors
 /// [`ApiError::UnsupportedPath`] or [`ApiError::UnsupportedOperation`].
-pub fn find(
-    routes: &'static [EngineRoute],
+pub fn find<'r, A>(
+    routes: &'r [Route<A>],
     path: &str,
     operation: Operation,
-) -> Result<&'static EngineRoute, ApiError> {
-    let first = routes.iter().find(|route| route.matches(path, operation));
+) -> Result<&'r Route<A>, ApiError> {
+    let first = routes.iter().position(|route| route.matches(path, operation));
     let first = first.ok_or(ApiError::UnsupportedPath { authenticated: true })?;
-    let mut same_path = routes.iter().filter(|route| route.path == first.path);
+    let mut same_path = routes[first..].iter().filter(|route| route.path == routes[first].path);
     same_path
         .find(|route| route.operations.contains(&operation))
         .ok_or(ApiError::UnsupportedOperation { authenticated: true })
-}
-
-/// Finds the route of a request and calls its handler.
-///
-/// # Errors
-/// If there is no such route, and the errors of its handler.
-pub fn dispatch(
-    routes: &'static [EngineRoute],
-    request: &EngineRequest<'_>,
-    txn: &mut Transaction,
-) -> Result<ResponseBody, ApiError> {
-    let route = find(routes, request.path, request.operation())?;
-    let request = EngineRequest { route: route.path, ..*request };
-    if let Some(prepare) = route.prepare.filter(|_| !txn.is_prepared()) {
-        return Err(txn.prepare(|txn| prepare(&request, txn)));
-    }
-    let answer = (route.handler)(&request, txn)?;
-    Ok(match answer {
-        // As in Vault, these warnings never turn the status 204 into 200. Clients depend on that.
-        ResponseBody::NoContent => answer,
-        answer => answer.with_warnings(route.field_warnings(&request)),
-    })
 }
 
 #[cfg(test)]
@@ -165,20 +175,21 @@ mod tests {
     use Operation::{List, Read, Update};
 
     use super::*;
+    use crate::logical::fields::NoFields;
 
-    fn handler(_: &EngineRequest<'_>, _: &mut Transaction) -> Result<ResponseBody, ApiError> {
-        Ok(ResponseBody::NoContent)
+    fn routes() -> Vec<Route<()>> {
+        let rows: [(_, &[Operation]); 7] = [
+            ("config", &[Read]),
+            ("keys", &[List]),
+            ("keys/{name}", &[Read]),
+            ("keys/{name}", &[Update]),
+            ("keys/{name}/rotate", &[Update]),
+            ("keys/{name}/{field}", &[Read, Update]),
+            ("data/*", &[Read, List]),
+        ];
+        rows.map(|(path, operations)| route(path, operations, Access::Token, Handler::new::<NoFields>(())))
+            .into()
     }
-
-    const ROUTES: &[EngineRoute] = &[
-        route("config", &[Read], &[], handler),
-        route("keys", &[List], &[], handler),
-        route("keys/{name}", &[Read], &[], handler),
-        route("keys/{name}", &[Update], &[], handler),
-        route("keys/{name}/rotate", &[Update], &[], handler),
-        route("keys/{name}/{field}", &[Read, Update], &[], handler),
-        route("data/*", &[Read, List], &[], handler),
-    ];
 
     #[test]
     fn request_is_handled_by_the_first_matching_route() {
@@ -202,7 +213,7 @@ mod tests {
             ("", Read, "unsupported path"),
             ("", List, "unsupported path"),
         ] {
-            let found = match find(ROUTES, path, operation) {
+            let found = match find(&routes(), path, operation) {
                 Ok(route) => route.path,
                 Err(ApiError::UnsupportedOperation { .. }) => "unsupported operation",
                 Err(_) => "unsupported path",

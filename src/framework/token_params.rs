@@ -1,37 +1,50 @@
 //! The `token_*` fields that the roles of all auth methods have.
 
 use bincode::{Decode, Encode};
+use schemars::JsonSchema;
+use serde::Deserialize;
 use serde_json::{Map, Value};
 
 use super::EngineRequest;
 use crate::{
     config::IpRange,
-    logical::{client_address::without_host_masks, error::ApiError, fields::Fields},
+    logical::{client_address::without_host_masks, error::ApiError, fields::Ttl},
     policy::FORMER_NAMES,
     token::{TokenRecord, TokenRequest, TokenType, normalize_policies},
 };
 
-/// The names of the `token_*` request fields, and their former names in Vault.
-///
-/// For [`EngineRoute::with_fields`].
-///
-/// [`EngineRoute::with_fields`]: super::EngineRoute::with_fields
-pub const TOKEN_FIELDS: &[&str] = &[
-    "token_bound_cidrs",
-    "token_explicit_max_ttl",
-    "token_max_ttl",
-    "token_no_default_policy",
-    "token_num_uses",
-    "token_period",
-    "token_policies",
-    "token_ttl",
-    "token_type",
-    "bound_cidrs",
-    "max_ttl",
-    "period",
-    "policies",
-    "ttl",
-];
+/// The request fields for the [`TokenParams`] of a role, and their former names in Vault.
+#[derive(Default, Deserialize, JsonSchema)]
+pub struct TokenFields {
+    /// Addresses and CIDR ranges from which clients can log in and use the token.
+    pub token_bound_cidrs: Option<Vec<String>>,
+    /// Longest lifetime of a token, also of a periodic one.
+    pub token_explicit_max_ttl: Option<Ttl>,
+    /// Longest lifetime of a token with renewals.
+    pub token_max_ttl: Option<Ttl>,
+    /// If true, tokens do not get the policy "default".
+    pub token_no_default_policy: Option<bool>,
+    /// Number of requests that a token can be used for. 0 is no limit.
+    pub token_num_uses: Option<i64>,
+    /// If set, tokens are periodic: each renewal gives them this lifetime.
+    pub token_period: Option<Ttl>,
+    /// Policies of the tokens.
+    pub token_policies: Option<Vec<String>>,
+    /// Initial lifetime of a token.
+    pub token_ttl: Option<Ttl>,
+    /// Type of the tokens: service, batch, default, default-service or default-batch.
+    pub token_type: Option<String>,
+    /// Former name of token_bound_cidrs.
+    pub bound_cidrs: Option<Vec<String>>,
+    /// Former name of token_max_ttl.
+    pub max_ttl: Option<Ttl>,
+    /// Former name of token_period.
+    pub period: Option<Ttl>,
+    /// Former name of token_policies.
+    pub policies: Option<Vec<String>>,
+    /// Former name of token_ttl.
+    pub ttl: Option<Ttl>,
+}
 
 /// The `token_*` settings of a role, which its tokens get.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
@@ -63,20 +76,19 @@ pub struct TokenParams {
 
 const TYPES: [&str; 6] = ["", "default", "service", "batch", "default-service", "default-batch"];
 
-/// Returns the list of IP addresses and CIDR ranges in a request field. `None` if it is missing.
+/// Checks that the request field `name` has only IP addresses and CIDR ranges.
 ///
 /// # Errors
 /// [`ApiError::Invalid`] if one cannot be read.
-pub fn cidrs(fields: &Fields<'_>, name: &str) -> Result<Option<Vec<String>>, ApiError> {
-    let sent = fields.texts(name)?;
-    for range in sent.iter().flatten() {
+pub fn check_cidrs(name: &str, ranges: &[String]) -> Result<(), ApiError> {
+    for range in ranges {
         IpRange::parse(range).map_err(|_| {
             ApiError::invalid(format!(
                 "{name} has an entry that is neither an IP address nor a range such as 10.0.0.0/8"
             ))
         })?;
     }
-    Ok(sent)
+    Ok(())
 }
 
 impl TokenParams {
@@ -84,38 +96,27 @@ impl TokenParams {
     ///
     /// # Errors
     /// [`ApiError::Invalid`]. Some settings may be changed then, so the role must not be stored.
-    pub fn change(&mut self, fields: &Fields<'_>) -> Result<(), ApiError> {
-        for (new, old) in FORMER_NAMES {
-            let (has_new, has_old) = (fields.value(new).is_some(), fields.value(old).is_some());
-            if has_old {
-                self.mark_used(old);
-            } else if has_new {
-                self.used_names.retain(|name| name != old);
-            }
-            let name = if has_new || !has_old { new } else { old };
-            match new {
-                "token_ttl" => self.ttl_s = fields.ttl_s(name)?.unwrap_or(self.ttl_s),
-                "token_max_ttl" => self.max_ttl_s = fields.ttl_s(name)?.unwrap_or(self.max_ttl_s),
-                "token_period" => self.period_s = fields.ttl_s(name)?.unwrap_or(self.period_s),
-                "token_policies" => {
-                    if let Some(policies) = fields.texts(name)? {
-                        self.policies = policies;
-                    }
-                }
-                _ => {
-                    if let Some(ranges) = cidrs(fields, name)? {
-                        self.bound_cidrs = without_host_masks(&ranges);
-                    }
-                }
-            }
+    pub fn change(&mut self, fields: TokenFields) -> Result<(), ApiError> {
+        let seconds = |sent: Option<Ttl>, current: u64| sent.map_or(current, |ttl| ttl.0);
+        self.ttl_s = seconds(self.either("ttl", fields.token_ttl, fields.ttl), self.ttl_s);
+        self.max_ttl_s =
+            seconds(self.either("max_ttl", fields.token_max_ttl, fields.max_ttl), self.max_ttl_s);
+        if let Some(policies) = self.either("policies", fields.token_policies, fields.policies) {
+            self.policies = policies;
         }
-        self.explicit_max_ttl_s = fields.ttl_s("token_explicit_max_ttl")?.unwrap_or(self.explicit_max_ttl_s);
-        self.no_default_policy = fields.flag("token_no_default_policy")?.unwrap_or(self.no_default_policy);
-        if let Some(uses) = fields.integer("token_num_uses")? {
+        self.period_s = seconds(self.either("period", fields.token_period, fields.period), self.period_s);
+        let name = if fields.token_bound_cidrs.is_some() { "token_bound_cidrs" } else { "bound_cidrs" };
+        if let Some(ranges) = self.either("bound_cidrs", fields.token_bound_cidrs, fields.bound_cidrs) {
+            check_cidrs(name, &ranges)?;
+            self.bound_cidrs = without_host_masks(&ranges);
+        }
+        self.explicit_max_ttl_s = seconds(fields.token_explicit_max_ttl, self.explicit_max_ttl_s);
+        self.no_default_policy = fields.token_no_default_policy.unwrap_or(self.no_default_policy);
+        if let Some(uses) = fields.token_num_uses {
             self.num_uses =
                 u64::try_from(uses).map_err(|_| ApiError::invalid("'token_num_uses' cannot be negative"))?;
         }
-        if let Some(kind) = fields.text("token_type")? {
+        if let Some(kind) = fields.token_type {
             if !TYPES.contains(&kind.as_str()) {
                 return Err(ApiError::invalid("invalid 'token_type' value"));
             }
@@ -135,6 +136,16 @@ impl TokenParams {
             ));
         }
         Ok(())
+    }
+
+    /// Returns the value of a field with two names, and records whether the former one was used.
+    fn either<T>(&mut self, former_name: &str, current: Option<T>, former: Option<T>) -> Option<T> {
+        if former.is_some() {
+            self.mark_used(former_name);
+        } else if current.is_some() {
+            self.used_names.retain(|name| name != former_name);
+        }
+        current.or(former)
     }
 
     /// Records that the client has sent the field `name`.

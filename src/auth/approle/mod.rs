@@ -6,20 +6,26 @@ mod secret_id;
 #[cfg(test)]
 mod tests;
 
+use std::sync::LazyLock;
+
+use schemars::JsonSchema;
+use serde::Deserialize;
+
 use self::{role::Role, secret_id::SecretId};
 use crate::{
     barrier::MountId,
     framework::{
-        ANY_FIELDS, AuthMethod, Description, Engine, EngineRequest, lockout::FailedLogins, login_response,
-        route, token_params::TOKEN_FIELDS,
+        Access, AuthMethod, Description, Engine, EngineRequest, lockout::FailedLogins, login_response, reads,
+        route, writes,
     },
     logical::{
         client_address::{matches_cidrs, without_host_masks},
         error::ApiError,
-        path::segments,
+        fields::NoFields,
         request::Operation::{Delete, List, Read, Update},
         response::ResponseBody,
     },
+    secret::SecretString,
     state::{mounts::MountEntry, transaction::Transaction},
     token::TokenRecord,
 };
@@ -30,54 +36,67 @@ const GARBAGE_STEP: usize = 100;
 /// The auth method AppRole.
 pub struct AppRole;
 
-static DESCRIPTION: Description = Description {
+static DESCRIPTION: LazyLock<Description> = LazyLock::new(|| Description {
     name: "approle",
     type_name: "approle",
     help: "Machines log in with the ID of a role and a secret ID.",
-    routes: &[
-        route("login", &[Update], &["role_id", "secret_id"], login).login(),
-        route("role", &[List], &[], role::list),
-        route("role/{role_name}", &[Read], &[], role::read),
-        route("role/{role_name}", &[Update], role::FIELDS, role::write).with_fields(TOKEN_FIELDS),
-        route("role/{role_name}", &[Delete], &[], role::delete),
-        route("role/{role_name}/role-id", &[Read], &[], role::read_role_id),
-        route("role/{role_name}/role-id", &[Update], &["role_id"], role::write_role_id),
-        route("role/{role_name}/secret-id", &[List], &[], secret_id::list_accessors),
-        route("role/{role_name}/secret-id", &[Update], secret_id::FIELDS, secret_id::generate),
-        route("role/{role_name}/custom-secret-id", &[Update], &["secret_id"], secret_id::store_custom)
-            .with_fields(secret_id::FIELDS),
-        route("role/{role_name}/secret-id/lookup", &[Update], &["secret_id"], secret_id::lookup),
-        route("role/{role_name}/secret-id/destroy", &[Update, Delete], &["secret_id"], secret_id::destroy),
+    routes: vec![
+        route("login", &[Update], Access::Login, writes(login)),
+        route("role", &[List], Access::Token, reads(role::list)),
+        route("role/{role_name}", &[Read], Access::Token, reads(role::read)),
+        route("role/{role_name}", &[Update], Access::Token, writes(role::write)).exists(role::exists),
+        route("role/{role_name}", &[Delete], Access::Token, writes(role::delete)),
+        route("role/{role_name}/role-id", &[Read], Access::Token, reads(role::read_role_id)),
+        route("role/{role_name}/role-id", &[Update], Access::Token, writes(role::write_role_id))
+            .exists(role::exists),
+        route("role/{role_name}/secret-id", &[List], Access::Token, reads(secret_id::list_accessors)),
+        route("role/{role_name}/secret-id", &[Update], Access::Token, writes(secret_id::generate))
+            .exists(role::exists),
+        route("role/{role_name}/custom-secret-id", &[Update], Access::Token, writes(secret_id::store_custom))
+            .exists(role::exists),
+        route("role/{role_name}/secret-id/lookup", &[Update], Access::Token, reads(secret_id::lookup))
+            .exists(role::exists),
+        route(
+            "role/{role_name}/secret-id/destroy",
+            &[Update, Delete],
+            Access::Token,
+            writes(secret_id::destroy),
+        )
+        .exists(role::exists),
         route(
             "role/{role_name}/secret-id-accessor/lookup",
             &[Update],
-            &["secret_id_accessor"],
-            secret_id::lookup_accessor,
-        ),
+            Access::Token,
+            reads(secret_id::lookup_accessor),
+        )
+        .exists(role::exists),
         route(
             "role/{role_name}/secret-id-accessor/destroy",
             &[Update, Delete],
-            &["secret_id_accessor"],
-            secret_id::destroy_accessor,
-        ),
-        route("role/{role_name}/{field}", &[Read], &[], role::read_field),
-        route("role/{role_name}/{field}", &[Update], ANY_FIELDS, role::write_field),
-        route("role/{role_name}/{field}", &[Delete], &[], role::reset_field),
-        route("tidy/secret-id", &[Update], &[], tidy),
+            Access::Token,
+            writes(secret_id::destroy_accessor),
+        )
+        .exists(role::exists),
+        route("role/{role_name}/{field}", &[Read], Access::Token, reads(role::read_field)),
+        route("role/{role_name}/{field}", &[Update], Access::Token, writes(role::write_field))
+            .exists(role::exists),
+        route("role/{role_name}/{field}", &[Delete], Access::Token, writes(role::reset_field)),
+        route("tidy/secret-id", &[Update], Access::Token, writes(tidy)),
     ],
-};
+});
+
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(default)]
+struct LoginFields {
+    /// The ID of the role.
+    role_id: String,
+    /// A secret ID of the role. Not needed if the role has bind_secret_id=false.
+    secret_id: Option<SecretString>,
+}
 
 impl Engine for AppRole {
     fn description(&self) -> &'static Description {
         &DESCRIPTION
-    }
-
-    fn exists(&self, request: &EngineRequest<'_>, txn: &mut Transaction) -> Result<Option<bool>, ApiError> {
-        let mut segments = segments(request.path);
-        match (segments.next(), segments.next()) {
-            (Some("role"), Some(name)) => Ok(Some(Role::load(request.mount.id, name, txn)?.is_some())),
-            _ => Ok(None),
-        }
     }
 
     fn canonical_name(&self, folder: &str, name: &str) -> Option<String> {
@@ -107,7 +126,7 @@ impl AuthMethod for AppRole {
         login: &EngineRequest<'_>,
         txn: &mut Transaction,
     ) -> Result<Option<String>, ApiError> {
-        let role_id = login.fields().text_or_empty("role_id")?;
+        let LoginFields { role_id, .. } = login.original.fields()?;
         Ok(Role::by_role_id(role_id.trim(), login, txn)?.map(|role| role.name))
     }
 
@@ -133,19 +152,23 @@ impl AuthMethod for AppRole {
     }
 }
 
-fn login(request: &EngineRequest<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
-    let text = |name: &str| request.fields().text_or_empty(name).map(|text| text.trim().to_owned());
-    let role_id = text("role_id")?;
+fn login(
+    request: &EngineRequest<'_>,
+    fields: LoginFields,
+    txn: &mut Transaction,
+) -> Result<ResponseBody, ApiError> {
+    let role_id = fields.role_id.trim();
     if role_id.is_empty() {
         return Err(ApiError::invalid("missing role_id"));
     }
     // An unknown role ID is treated like a role without secret IDs, so that the responses are the
     // same.
-    let role = Role::by_role_id(&role_id, request, txn)?.unwrap_or_else(|| Role::new(""));
+    let role = Role::by_role_id(role_id, request, txn)?.unwrap_or_else(|| Role::new(""));
     let address = request.original.client_address.as_str();
     let mut token = role.token.token_request(&role.name, request);
     if role.bind_secret_id {
-        let secret_id = check_secret_id(&role, &text("secret_id")?, request, txn)?;
+        let secret = fields.secret_id.as_ref().map_or("", |secret| secret.expose().trim());
+        let secret_id = check_secret_id(&role, secret, request, txn)?;
         token.meta = secret_id.metadata;
         if !secret_id.token_cidrs.is_empty() {
             token.bound_cidrs = without_host_masks(&secret_id.token_cidrs);
@@ -188,7 +211,7 @@ fn check_secret_id(
     Ok(found)
 }
 
-fn tidy(_request: &EngineRequest<'_>, _txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn tidy(_request: &EngineRequest<'_>, _: NoFields, _txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
     Ok(ResponseBody::NoContent.with_warnings(vec![
         "Nothing to tidy: a secret ID and its accessor are written and removed together.".to_owned(),
     ]))

@@ -1,6 +1,8 @@
 //! Roles of AppRole.
 
 use bincode::{Decode, Encode};
+use schemars::JsonSchema;
+use serde::Deserialize;
 use serde_json::{Map, Value};
 
 use crate::{
@@ -8,24 +10,41 @@ use crate::{
     barrier::MountId,
     framework::{
         EngineRequest, list_response, lockout,
-        token_params::{TokenParams, cidrs},
+        token_params::{TokenFields, TokenParams, check_cidrs},
     },
     logical::{
-        codec, error::ApiError, fields::Fields, request::new_request_id, response::ResponseBody, uuid,
+        codec,
+        error::ApiError,
+        fields::{self, AnyFields, NoFields, Ttl},
+        request::new_request_id,
+        response::ResponseBody,
+        uuid,
     },
     state::transaction::{Transaction, kind},
 };
 
-/// The request fields of an AppRole role, without the `token_*` fields.
-pub const FIELDS: &[&str] = &[
-    "bind_secret_id",
-    "bound_cidr_list",
-    "local_secret_ids",
-    "role_id",
-    "secret_id_bound_cidrs",
-    "secret_id_num_uses",
-    "secret_id_ttl",
-];
+#[derive(Deserialize, JsonSchema)]
+pub(super) struct RoleFields {
+    /// If true, a login needs a secret ID. That is the default.
+    bind_secret_id: Option<bool>,
+    /// Addresses and CIDR ranges from which clients can log in.
+    secret_id_bound_cidrs: Option<Vec<String>>,
+    /// Former name of secret_id_bound_cidrs.
+    bound_cidr_list: Option<Vec<String>>,
+    /// Number of logins with one secret ID. 0 is no limit.
+    secret_id_num_uses: Option<i64>,
+    /// Lifetime of a secret ID. 0 is no limit.
+    secret_id_ttl: Option<Ttl>,
+    /// Has no effect.
+    local_secret_ids: Option<bool>,
+}
+
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(default)]
+pub(super) struct RoleIdField {
+    /// The ID with which clients log in. A new role gets a random one by default.
+    role_id: String,
+}
 
 /// Paths below a role at which one field is read and written, and the field.
 const FIELD_PATHS: [(&str, &str); 12] = [
@@ -115,21 +134,25 @@ impl Role {
         canonical_username(&start).unwrap_or(start)
     }
 
-    fn change(&mut self, fields: &Fields<'_>) -> Result<(), ApiError> {
-        self.token.change(fields)?;
-        self.bind_secret_id = fields.flag("bind_secret_id")?.unwrap_or(self.bind_secret_id);
-        for name in ["bound_cidr_list", "secret_id_bound_cidrs"] {
-            if let Some(ranges) = cidrs(fields, name)? {
+    fn change(&mut self, (fields, token): (RoleFields, TokenFields)) -> Result<(), ApiError> {
+        self.token.change(token)?;
+        self.bind_secret_id = fields.bind_secret_id.unwrap_or(self.bind_secret_id);
+        for (name, ranges) in [
+            ("bound_cidr_list", fields.bound_cidr_list),
+            ("secret_id_bound_cidrs", fields.secret_id_bound_cidrs),
+        ] {
+            if let Some(ranges) = ranges {
+                check_cidrs(name, &ranges)?;
                 self.secret_id_bound_cidrs = ranges;
                 self.token.mark_used("secret_id_bound_cidrs");
             }
         }
-        if let Some(uses) = fields.integer("secret_id_num_uses")? {
+        if let Some(uses) = fields.secret_id_num_uses {
             self.secret_id_num_uses = u64::try_from(uses)
                 .map_err(|_| ApiError::invalid("secret_id_num_uses cannot be negative"))?;
         }
-        self.secret_id_ttl_s = fields.ttl_s("secret_id_ttl")?.unwrap_or(self.secret_id_ttl_s);
-        self.local_secret_ids = fields.flag("local_secret_ids")?.unwrap_or(self.local_secret_ids);
+        self.secret_id_ttl_s = fields.secret_id_ttl.map_or(self.secret_id_ttl_s, |ttl| ttl.0);
+        self.local_secret_ids = fields.local_secret_ids.unwrap_or(self.local_secret_ids);
         Ok(())
     }
 
@@ -193,6 +216,11 @@ fn find(request: &EngineRequest<'_>, txn: &mut Transaction) -> Result<Option<Rol
     Role::load(request.mount.id, request.param("role_name"), txn)
 }
 
+/// Whether the role that the request path names exists.
+pub(super) fn exists(request: &EngineRequest<'_>, txn: &mut Transaction) -> Result<bool, ApiError> {
+    Ok(find(request, txn)?.is_some())
+}
+
 /// Returns the role that the request path names, or a 404 error.
 pub(super) fn role_in_path(request: &EngineRequest<'_>, txn: &mut Transaction) -> Result<Role, ApiError> {
     find(request, txn)?.ok_or_else(|| missing_role(request.param("role_name")))
@@ -206,22 +234,34 @@ fn index_name(role_id: &str, request: &EngineRequest<'_>) -> Result<String, ApiE
 }
 
 /// Lists the names of the roles.
-pub(super) fn list(request: &EngineRequest<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+pub(super) fn list(
+    request: &EngineRequest<'_>,
+    _: NoFields,
+    txn: &mut Transaction,
+) -> Result<ResponseBody, ApiError> {
     list_response(txn.list_page(request.mount.id, &["role"], &request.original.page()?)?)
 }
 
 /// Returns the settings of a role.
-pub(super) fn read(request: &EngineRequest<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+pub(super) fn read(
+    request: &EngineRequest<'_>,
+    _: NoFields,
+    txn: &mut Transaction,
+) -> Result<ResponseBody, ApiError> {
     find(request, txn)?.map(|role| ResponseBody::data(role.to_json())).ok_or(ApiError::NotFound)
 }
 
 /// Creates or changes a role.
-pub(super) fn write(request: &EngineRequest<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+pub(super) fn write(
+    request: &EngineRequest<'_>,
+    (settings, RoleIdField { role_id }): ((RoleFields, TokenFields), RoleIdField),
+    txn: &mut Transaction,
+) -> Result<ResponseBody, ApiError> {
     let found = find(request, txn)?;
     let is_new = found.is_none();
     let mut role = found.unwrap_or_else(|| Role::new(request.param("role_name")));
-    role.change(&request.fields())?;
-    let role_id = request.fields().text("role_id")?.filter(|id| !id.is_empty());
+    role.change(settings)?;
+    let role_id = Some(role_id).filter(|id| !id.is_empty());
     if is_new {
         role.role_id = role_id.unwrap_or(role.role_id);
         role.set_role_id(role.role_id.clone(), request, txn)?;
@@ -238,7 +278,11 @@ pub(super) fn write(request: &EngineRequest<'_>, txn: &mut Transaction) -> Resul
 }
 
 /// Deletes a role, its role ID and its secret IDs.
-pub(super) fn delete(request: &EngineRequest<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+pub(super) fn delete(
+    request: &EngineRequest<'_>,
+    _: NoFields,
+    txn: &mut Transaction,
+) -> Result<ResponseBody, ApiError> {
     let Some(role) = find(request, txn)? else { return Ok(ResponseBody::NoContent) };
     let mount = request.mount.id;
     txn.delete(mount, &["role", &role.name])?;
@@ -252,6 +296,7 @@ pub(super) fn delete(request: &EngineRequest<'_>, txn: &mut Transaction) -> Resu
 /// Returns the role ID of a role.
 pub(super) fn read_role_id(
     request: &EngineRequest<'_>,
+    _: NoFields,
     txn: &mut Transaction,
 ) -> Result<ResponseBody, ApiError> {
     let role = find(request, txn)?.ok_or(ApiError::NotFound)?;
@@ -261,10 +306,10 @@ pub(super) fn read_role_id(
 /// Replaces the role ID of a role.
 pub(super) fn write_role_id(
     request: &EngineRequest<'_>,
+    RoleIdField { role_id: id }: RoleIdField,
     txn: &mut Transaction,
 ) -> Result<ResponseBody, ApiError> {
     let mut role = role_in_path(request, txn)?;
-    let id = request.fields().text_or_empty("role_id")?;
     if id.is_empty() {
         return Err(ApiError::invalid("missing role_id"));
     }
@@ -287,6 +332,7 @@ fn field(request: &EngineRequest<'_>) -> Result<(&'static str, &'static str), Ap
 /// Handles `role/<name>/<field>`: returns one setting of a role.
 pub(super) fn read_field(
     request: &EngineRequest<'_>,
+    _: NoFields,
     txn: &mut Transaction,
 ) -> Result<ResponseBody, ApiError> {
     let (field, json_name) = field(request)?;
@@ -299,16 +345,22 @@ pub(super) fn read_field(
 /// Handles `role/<name>/<field>`: changes one setting of a role.
 pub(super) fn write_field(
     request: &EngineRequest<'_>,
+    _: AnyFields,
     txn: &mut Transaction,
 ) -> Result<ResponseBody, ApiError> {
     let (field, _) = field(request)?;
     let mut role = role_in_path(request, txn)?;
     let path_name = request.param("field").replace('-', "_");
-    let sent = request.fields().only(&[&path_name, field]);
+    let sent = request
+        .original
+        .data
+        .iter()
+        .filter(|(name, value)| (**name == path_name || *name == field) && !value.is_null());
+    let sent: Map<String, Value> = sent.map(|(name, value)| (name.clone(), value.clone())).collect();
     if sent.is_empty() {
         return Err(ApiError::invalid(format!("missing {path_name}")));
     }
-    role.change(&Fields(&sent))?;
+    role.change(fields::parse(&sent)?)?;
     role.store(request.mount.id, txn)?;
     Ok(ResponseBody::NoContent)
 }
@@ -316,13 +368,14 @@ pub(super) fn write_field(
 /// Handles `role/<name>/<field>`: sets one setting of a role to its default.
 pub(super) fn reset_field(
     request: &EngineRequest<'_>,
+    _: NoFields,
     txn: &mut Transaction,
 ) -> Result<ResponseBody, ApiError> {
     let (field, json_name) = field(request)?;
     let mut role = role_in_path(request, txn)?;
     let default = Role::new("").to_json().remove(json_name).filter(|value| !value.is_null());
     let default = default.unwrap_or_else(|| Value::Array(Vec::new()));
-    role.change(&Fields(&Map::from_iter([(field.to_owned(), default)])))?;
+    role.change(fields::parse(&Map::from_iter([(field.to_owned(), default)]))?)?;
     role.store(request.mount.id, txn)?;
     Ok(ResponseBody::NoContent)
 }

@@ -7,30 +7,65 @@ use std::{collections::BTreeMap, net::SocketAddr};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bincode::{Decode, Encode};
+use schemars::JsonSchema;
+use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
 use super::role::{Role, role_in_path};
 use crate::{
     barrier::MountId,
     config::IpRange,
-    framework::{EngineRequest, list_response, token_params::cidrs},
+    framework::{EngineRequest, list_response, token_params::check_cidrs},
     lease::{Lease, due_minute, due_path},
     logical::{
         client_address::matches_cidrs,
         codec,
         error::ApiError,
-        fields::Fields,
+        fields::{self, NoFields, Ttl, Unparsed},
         json,
         response::ResponseBody,
         time::{ZERO_TIME, rfc3339},
         uuid,
     },
+    secret::SecretString,
     state::transaction::{Transaction, kind},
     token::TokenHash,
 };
 
-/// The request fields for a new secret ID.
-pub const FIELDS: &[&str] = &["cidr_list", "metadata", "num_uses", "token_bound_cidrs", "ttl"];
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(default)]
+pub(super) struct NewFields {
+    /// Addresses and CIDR ranges from which clients can log in, within those of the role.
+    cidr_list: Vec<String>,
+    /// Addresses and CIDR ranges from which clients can use the token, within those of the role.
+    token_bound_cidrs: Vec<String>,
+    /// Metadata of the tokens: a JSON object of strings, or key=value pairs separated by commas.
+    #[schemars(extend("type" = "string"))]
+    metadata: Unparsed,
+    /// Number of logins, at most secret_id_num_uses of the role.
+    num_uses: Option<i64>,
+    /// Lifetime, at most secret_id_ttl of the role.
+    ttl: Option<Ttl>,
+}
+
+#[derive(Deserialize, JsonSchema)]
+pub(super) struct SecretIdField {
+    /// The secret ID.
+    secret_id: Option<SecretString>,
+}
+
+impl SecretIdField {
+    fn expose(&self) -> &str {
+        self.secret_id.as_ref().map_or("", SecretString::expose)
+    }
+}
+
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(default)]
+pub(super) struct AccessorField {
+    /// The accessor of the secret ID.
+    secret_id_accessor: String,
+}
 
 /// Maximum size of the metadata of a secret ID.
 const MAX_METADATA_BYTES: usize = 16 << 10;
@@ -170,6 +205,7 @@ pub(super) fn use_for_login(
 /// Handles `role/<name>/secret-id`: lists the accessors of the role's secret IDs.
 pub(super) fn list_accessors(
     request: &EngineRequest<'_>,
+    _: NoFields,
     txn: &mut Transaction,
 ) -> Result<ResponseBody, ApiError> {
     let role = role_in_path(request, txn)?;
@@ -181,40 +217,44 @@ pub(super) fn list_accessors(
 }
 
 /// Handles `role/<name>/secret-id`: creates a random secret ID.
-pub(super) fn generate(request: &EngineRequest<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+pub(super) fn generate(
+    request: &EngineRequest<'_>,
+    fields: NewFields,
+    txn: &mut Transaction,
+) -> Result<ResponseBody, ApiError> {
     let role = role_in_path(request, txn)?;
-    create(&role, uuid::random(), request, txn)
+    create(&role, uuid::random(), fields, request, txn)
 }
 
 /// Handles `role/<name>/custom-secret-id`: stores a secret ID that the client has chosen.
 pub(super) fn store_custom(
     request: &EngineRequest<'_>,
+    (secret, fields): (SecretIdField, NewFields),
     txn: &mut Transaction,
 ) -> Result<ResponseBody, ApiError> {
     let role = role_in_path(request, txn)?;
-    let secret = request.fields().text_or_empty("secret_id")?;
-    if role.bind_secret_id && secret.is_empty() {
+    if role.bind_secret_id && secret.expose().is_empty() {
         return Err(ApiError::invalid("missing secret_id"));
     }
-    create(&role, secret, request, txn)
+    create(&role, secret.expose().to_owned(), fields, request, txn)
 }
 
 fn create(
     role: &Role,
     secret: String,
+    fields: NewFields,
     request: &EngineRequest<'_>,
     txn: &mut Transaction,
 ) -> Result<ResponseBody, ApiError> {
     if !role.bind_secret_id {
         return Err(ApiError::invalid("bind_secret_id is not set on the role"));
     }
-    let fields = request.fields();
     let mount = request.mount.id;
     let now_ms = txn.now_ms();
     let num_uses = uses(&fields, role)?;
     // As in Vault, the maximum of the mount does not limit a secret ID without a TTL.
     let ttl_s = ttl(&fields, role)?.min(request.limits.max_s);
-    let (cidrs, token_cidrs) = ranges(&fields, role)?;
+    check_ranges(&fields, role)?;
     let secret_id = SecretId {
         accessor: uuid::random(),
         created_ms: now_ms,
@@ -222,9 +262,9 @@ fn create(
         expires_ms: (ttl_s > 0).then(|| now_ms.saturating_add(ttl_s.saturating_mul(1_000))),
         ttl_s,
         uses_left: num_uses,
-        metadata: metadata(&fields)?,
-        cidrs,
-        token_cidrs,
+        metadata: metadata(fields.metadata.get(&request.original.data))?,
+        cidrs: fields.cidr_list,
+        token_cidrs: fields.token_bound_cidrs,
     };
     let hash = hash_of(role, &secret, request)
         .ok_or_else(|| ApiError::invalid("secret_id must be printable text of a reasonable length"))?;
@@ -249,8 +289,8 @@ fn create(
     ])))
 }
 
-fn uses(fields: &Fields<'_>, role: &Role) -> Result<u64, ApiError> {
-    let Some(sent) = fields.integer("num_uses")? else { return Ok(role.secret_id_num_uses) };
+fn uses(fields: &NewFields, role: &Role) -> Result<u64, ApiError> {
+    let Some(sent) = fields.num_uses else { return Ok(role.secret_id_num_uses) };
     let sent = u64::try_from(sent).map_err(|_| ApiError::invalid("num_uses cannot be negative"))?;
     let bound = role.secret_id_num_uses;
     if bound > 0 && (sent == 0 || sent > bound) {
@@ -259,8 +299,8 @@ fn uses(fields: &Fields<'_>, role: &Role) -> Result<u64, ApiError> {
     Ok(sent)
 }
 
-fn ttl(fields: &Fields<'_>, role: &Role) -> Result<u64, ApiError> {
-    let Some(sent) = fields.ttl_s("ttl")? else { return Ok(role.secret_id_ttl_s) };
+fn ttl(fields: &NewFields, role: &Role) -> Result<u64, ApiError> {
+    let Some(Ttl(sent)) = fields.ttl else { return Ok(role.secret_id_ttl_s) };
     let bound = role.secret_id_ttl_s;
     if bound > 0 && (sent == 0 || sent > bound) {
         return Err(ApiError::invalid("ttl cannot be longer than the role's secret_id_ttl"));
@@ -268,13 +308,13 @@ fn ttl(fields: &Fields<'_>, role: &Role) -> Result<u64, ApiError> {
     Ok(sent)
 }
 
-/// The ranges from which clients can log in, and those from which they can use the token.
-fn ranges(fields: &Fields<'_>, role: &Role) -> Result<(Vec<String>, Vec<String>), ApiError> {
-    let login = cidrs(fields, "cidr_list")?.unwrap_or_default();
-    let token = cidrs(fields, "token_bound_cidrs")?.unwrap_or_default();
+/// Checks that the ranges of a new secret ID are within those of its role.
+fn check_ranges(fields: &NewFields, role: &Role) -> Result<(), ApiError> {
+    check_cidrs("cidr_list", &fields.cidr_list)?;
+    check_cidrs("token_bound_cidrs", &fields.token_bound_cidrs)?;
     for (ranges, of, what) in [
-        (&login, &role.secret_id_bound_cidrs, "secret_id_bound_cidrs"),
-        (&token, &role.token.bound_cidrs, "token_bound_cidrs"),
+        (&fields.cidr_list, &role.secret_id_bound_cidrs, "secret_id_bound_cidrs"),
+        (&fields.token_bound_cidrs, &role.token.bound_cidrs, "token_bound_cidrs"),
     ] {
         if !is_subset(ranges, of) {
             return Err(ApiError::invalid(format!(
@@ -283,10 +323,10 @@ fn ranges(fields: &Fields<'_>, role: &Role) -> Result<(Vec<String>, Vec<String>)
             )));
         }
     }
-    Ok((login, token))
+    Ok(())
 }
 
-fn metadata(fields: &Fields<'_>) -> Result<BTreeMap<String, String>, ApiError> {
+fn metadata(sent: Option<&Value>) -> Result<BTreeMap<String, String>, ApiError> {
     let wrong = || {
         ApiError::invalid(
             "failed to parse metadata: expected a JSON object of strings, or key=value pairs separated by commas",
@@ -294,16 +334,16 @@ fn metadata(fields: &Fields<'_>) -> Result<BTreeMap<String, String>, ApiError> {
     };
     let too_long = || ApiError::invalid("the metadata is longer than 16 KiB");
     // Parsed pairs need many times the memory of their text. Escapes and Base64 make it longer.
-    if fields.value("metadata").is_some_and(|sent| sent.to_string().len() > 16 * MAX_METADATA_BYTES) {
+    if sent.is_some_and(|sent| sent.to_string().len() > 16 * MAX_METADATA_BYTES) {
         return Err(too_long());
     }
-    let metadata = match fields.value("metadata") {
+    let metadata = match sent {
         Some(Value::String(text)) => parse_metadata(text).ok_or_else(wrong)?,
         Some(Value::Array(items)) => {
             let parsed = items.iter().map(|item| item.as_str().and_then(parse_metadata));
             parsed.collect::<Option<Vec<_>>>().ok_or_else(wrong)?.into_iter().flatten().collect()
         }
-        _ => fields.text_map("metadata").map_err(|_| wrong())?.unwrap_or_default(),
+        other => fields::parse_value("metadata", other.unwrap_or(&Value::Null)).map_err(|_| wrong())?,
     };
     if metadata.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>() > MAX_METADATA_BYTES {
         return Err(too_long());
@@ -316,7 +356,7 @@ fn metadata(fields: &Fields<'_>) -> Result<BTreeMap<String, String>, ApiError> {
 fn parse_metadata(text: &str) -> Option<BTreeMap<String, String>> {
     let object = |bytes: &[u8]| {
         let parsed = json::parse(bytes).ok().filter(Value::is_object)?;
-        Fields(&Map::from_iter([("metadata".to_owned(), parsed)])).text_map("metadata").ok()?
+        fields::parse_value("metadata", &parsed).ok()
     };
     let pair = |text: &str| {
         let (key, value) = text.split_once('=')?;
@@ -336,31 +376,31 @@ fn parse_metadata(text: &str) -> Option<BTreeMap<String, String>> {
 /// Finds the valid secret ID that the field `secret_id` contains.
 fn find(
     request: &EngineRequest<'_>,
+    secret: &str,
     txn: &mut Transaction,
 ) -> Result<Option<(Role, TokenHash, SecretId)>, ApiError> {
     let role = role_in_path(request, txn)?;
-    let secret = request.fields().text_or_empty("secret_id")?;
     if secret.is_empty() {
         return Err(ApiError::invalid("missing secret_id"));
     }
-    let Some(hash) = hash_of(&role, &secret, request) else { return Ok(None) };
+    let Some(hash) = hash_of(&role, secret, request) else { return Ok(None) };
     find_by_hash(role, hash, request, txn)
 }
 
 /// Finds the valid secret ID that the field `secret_id_accessor` names.
 fn find_by_accessor(
     request: &EngineRequest<'_>,
+    accessor: &str,
     txn: &mut Transaction,
 ) -> Result<Option<(Role, TokenHash, SecretId)>, ApiError> {
     let role = role_in_path(request, txn)?;
-    let accessor = request.fields().text_or_empty("secret_id_accessor")?;
     if accessor.is_empty() {
         return Err(ApiError::invalid("missing secret_id_accessor"));
     }
     if accessor.len() > 64 || !accessor.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-') {
         return Ok(None);
     }
-    match txn.get(request.mount.id, &["accessor", &role.folder(), &accessor], kind::ENGINE)? {
+    match txn.get(request.mount.id, &["accessor", &role.folder(), accessor], kind::ENGINE)? {
         Some(bytes) => find_by_hash(role, codec::decode(&bytes)?, request, txn),
         None => Ok(None),
     }
@@ -377,8 +417,12 @@ fn find_by_hash(
 }
 
 /// Returns the settings of the secret ID in the request field `secret_id`.
-pub(super) fn lookup(request: &EngineRequest<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
-    match find(request, txn)? {
+pub(super) fn lookup(
+    request: &EngineRequest<'_>,
+    secret: SecretIdField,
+    txn: &mut Transaction,
+) -> Result<ResponseBody, ApiError> {
+    match find(request, secret.expose(), txn)? {
         Some((_, _, secret_id)) => Ok(ResponseBody::data(secret_id.to_json())),
         None => Ok(ResponseBody::NoContent),
     }
@@ -387,9 +431,10 @@ pub(super) fn lookup(request: &EngineRequest<'_>, txn: &mut Transaction) -> Resu
 /// Returns the settings of the secret ID whose accessor is in `secret_id_accessor`.
 pub(super) fn lookup_accessor(
     request: &EngineRequest<'_>,
+    fields: AccessorField,
     txn: &mut Transaction,
 ) -> Result<ResponseBody, ApiError> {
-    match find_by_accessor(request, txn)? {
+    match find_by_accessor(request, &fields.secret_id_accessor, txn)? {
         Some((_, _, secret_id)) => Ok(ResponseBody::data(secret_id.to_json())),
         None => {
             Err(ApiError::NotFoundBecause("failed to find accessor entry for secret_id_accessor".to_owned()))
@@ -398,8 +443,12 @@ pub(super) fn lookup_accessor(
 }
 
 /// Deletes the secret ID in the request field `secret_id`.
-pub(super) fn destroy(request: &EngineRequest<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
-    if let Some((role, hash, secret_id)) = find(request, txn)? {
+pub(super) fn destroy(
+    request: &EngineRequest<'_>,
+    secret: SecretIdField,
+    txn: &mut Transaction,
+) -> Result<ResponseBody, ApiError> {
+    if let Some((role, hash, secret_id)) = find(request, secret.expose(), txn)? {
         remove(request.mount.id, &role.folder(), &hash, &secret_id, txn)?;
     }
     Ok(ResponseBody::NoContent)
@@ -408,9 +457,11 @@ pub(super) fn destroy(request: &EngineRequest<'_>, txn: &mut Transaction) -> Res
 /// Deletes the secret ID whose accessor is in the request field `secret_id_accessor`.
 pub(super) fn destroy_accessor(
     request: &EngineRequest<'_>,
+    fields: AccessorField,
     txn: &mut Transaction,
 ) -> Result<ResponseBody, ApiError> {
-    let (role, hash, secret_id) = find_by_accessor(request, txn)?.ok_or(ApiError::PermissionDenied)?;
+    let (role, hash, secret_id) =
+        find_by_accessor(request, &fields.secret_id_accessor, txn)?.ok_or(ApiError::PermissionDenied)?;
     remove(request.mount.id, &role.folder(), &hash, &secret_id, txn)?;
     Ok(ResponseBody::NoContent)
 }
@@ -443,13 +494,11 @@ mod tests {
             (json!(""), "{}"),
             (Value::Null, "{}"),
         ] {
-            let map = Map::from_iter([("metadata".to_owned(), sent)]);
-            let found = metadata(&Fields(&map)).unwrap();
+            let found = metadata(Some(&sent)).unwrap();
             assert_eq!(serde_json::to_string(&found).unwrap(), expected);
         }
         for sent in [json!("env"), json!("env="), json!("=prod"), json!("{env"), json!(5), json!([5])] {
-            let map = Map::from_iter([("metadata".to_owned(), sent.clone())]);
-            assert!(metadata(&Fields(&map)).is_err(), "{sent}");
+            assert!(metadata(Some(&sent)).is_err(), "{sent}");
         }
     }
 

@@ -9,11 +9,13 @@ mod role;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::LazyLock};
 
 use bincode::{Decode, Encode};
 use keystead_tls::ChainError;
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, pem::PemObject};
+use schemars::JsonSchema;
+use serde::Deserialize;
 use serde_json::{Map, Value};
 use x509_parser::prelude::{CertificateRevocationList, FromDer, X509Certificate};
 
@@ -21,14 +23,14 @@ use self::role::{Role, common_name, extension_texts};
 use crate::{
     barrier::MountId,
     framework::{
-        AuthMethod, Description, Engine, EngineRequest, list_response, login_response, route,
-        token_params::TOKEN_FIELDS,
+        Access, AuthMethod, Description, Engine, EngineRequest, list_response, login_response, reads, route,
+        writes,
     },
     logical::{
         client_address::matches_cidrs,
         codec,
         error::ApiError,
-        path::segments,
+        fields::NoFields,
         request::Operation::{Delete, List, Read, Update},
         response::ResponseBody,
     },
@@ -39,38 +41,55 @@ use crate::{
 /// The auth method cert.
 pub struct Cert;
 
-static DESCRIPTION: Description = Description {
+static DESCRIPTION: LazyLock<Description> = LazyLock::new(|| Description {
     name: "cert",
     type_name: "cert",
     help: "Clients log in with a TLS client certificate.",
-    routes: &[
-        route("login", &[Update], &["name"], login).login(),
-        route("certs", &[List], &[], role::list),
-        route("certs/{name}", &[Read], &[], role::read),
-        route("certs/{name}", &[Update], role::FIELDS, role::write).with_fields(TOKEN_FIELDS),
-        route("certs/{name}", &[Delete], &[], role::delete),
-        route("crls", &[List], &[], list_crls),
-        route("crls/{name}", &[Read], &[], read_crl),
-        route("crls/{name}", &[Update], &["crl", "url"], write_crl),
-        route("crls/{name}", &[Delete], &[], delete_crl),
-        route("config", &[Read], &[], read_config),
-        route("config", &[Update], CONFIG_FIELDS, write_config),
+    routes: vec![
+        route("login", &[Update], Access::Login, writes(login)),
+        route("certs", &[List], Access::Token, reads(role::list)),
+        route("certs/{name}", &[Read], Access::Token, reads(role::read)),
+        route("certs/{name}", &[Update], Access::Token, writes(role::write)).exists(role::exists),
+        route("certs/{name}", &[Delete], Access::Token, writes(role::delete)),
+        route("crls", &[List], Access::Token, reads(list_crls)),
+        route("crls/{name}", &[Read], Access::Token, reads(read_crl)),
+        route("crls/{name}", &[Update], Access::Token, writes(write_crl)),
+        route("crls/{name}", &[Delete], Access::Token, writes(delete_crl)),
+        route("config", &[Read], Access::Token, reads(read_config)),
+        route("config", &[Update], Access::Token, writes(write_config)),
     ],
-};
-const CONFIG_FIELDS: &[&str] =
-    &["disable_binding", "enable_identity_alias_metadata", "enable_metadata_on_failures"];
+});
+
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(default)]
+struct LoginFields {
+    /// Name of the role to log in with. By default, all roles are tried.
+    name: String,
+}
+
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(default)]
+struct CrlFields {
+    /// The certificate revocation list, in PEM.
+    crl: String,
+    /// Not supported: the server does not fetch revocation lists.
+    url: String,
+}
+
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(default)]
+struct ConfigFields {
+    /// If true, a token can be renewed without the certificate of its login.
+    disable_binding: Option<bool>,
+    /// Not supported. It must be false.
+    enable_identity_alias_metadata: bool,
+    /// Not supported. It must be false.
+    enable_metadata_on_failures: bool,
+}
 
 impl Engine for Cert {
     fn description(&self) -> &'static Description {
         &DESCRIPTION
-    }
-
-    fn exists(&self, request: &EngineRequest<'_>, txn: &mut Transaction) -> Result<Option<bool>, ApiError> {
-        let mut segments = segments(request.path);
-        match (segments.next(), segments.next()) {
-            (Some("certs"), Some(name)) => Ok(Some(Role::load(request.mount.id, name, txn)?.is_some())),
-            _ => Ok(None),
-        }
     }
 
     fn canonical_name(&self, folder: &str, name: &str) -> Option<String> {
@@ -85,7 +104,7 @@ impl AuthMethod for Cert {
         login: &EngineRequest<'_>,
         txn: &mut Transaction,
     ) -> Result<Option<String>, ApiError> {
-        let name = login.fields().text_or_empty("name")?;
+        let LoginFields { name } = login.original.fields()?;
         if !name.is_empty() {
             return Ok(Some(name.to_lowercase()));
         }
@@ -138,7 +157,11 @@ impl Config {
     }
 }
 
-fn read_config(request: &EngineRequest<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn read_config(
+    request: &EngineRequest<'_>,
+    _: NoFields,
+    txn: &mut Transaction,
+) -> Result<ResponseBody, ApiError> {
     let config = Config::load(request.mount.id, txn)?;
     Ok(ResponseBody::data(Map::from_iter([
         ("disable_binding".to_owned(), config.disable_binding.into()),
@@ -149,20 +172,30 @@ fn read_config(request: &EngineRequest<'_>, txn: &mut Transaction) -> Result<Res
     ])))
 }
 
-fn write_config(request: &EngineRequest<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn write_config(
+    request: &EngineRequest<'_>,
+    fields: ConfigFields,
+    txn: &mut Transaction,
+) -> Result<ResponseBody, ApiError> {
     let mut config = Config::load(request.mount.id, txn)?;
-    let fields = request.fields();
-    for name in ["enable_identity_alias_metadata", "enable_metadata_on_failures"] {
-        if fields.flag(name)?.unwrap_or(false) {
+    for (name, is_set) in [
+        ("enable_identity_alias_metadata", fields.enable_identity_alias_metadata),
+        ("enable_metadata_on_failures", fields.enable_metadata_on_failures),
+    ] {
+        if is_set {
             return Err(ApiError::invalid(format!("{name} is not supported")));
         }
     }
-    config.disable_binding = fields.flag("disable_binding")?.unwrap_or(config.disable_binding);
+    config.disable_binding = fields.disable_binding.unwrap_or(config.disable_binding);
     txn.put(request.mount.id, &["config"], kind::ENGINE, codec::encode(&config)?)?;
     Ok(ResponseBody::NoContent)
 }
 
-fn list_crls(request: &EngineRequest<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn list_crls(
+    request: &EngineRequest<'_>,
+    _: NoFields,
+    txn: &mut Transaction,
+) -> Result<ResponseBody, ApiError> {
     list_response(txn.list_page(request.mount.id, &["crl"], &request.original.page()?)?)
 }
 
@@ -171,7 +204,11 @@ fn load_crl(mount: MountId, name: &str, txn: &mut Transaction) -> Result<Option<
     bytes.map(|bytes| codec::decode(&bytes)).transpose()
 }
 
-fn read_crl(request: &EngineRequest<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn read_crl(
+    request: &EngineRequest<'_>,
+    _: NoFields,
+    txn: &mut Transaction,
+) -> Result<ResponseBody, ApiError> {
     let der = load_crl(request.mount.id, request.param("name"), txn)?.ok_or(ApiError::NotFound)?;
     let mut serials = Map::new();
     if let Ok((_, crl)) = CertificateRevocationList::from_der(&der) {
@@ -183,26 +220,32 @@ fn read_crl(request: &EngineRequest<'_>, txn: &mut Transaction) -> Result<Respon
     Ok(ResponseBody::data(Map::from_iter(data)))
 }
 
-fn write_crl(request: &EngineRequest<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
-    let fields = request.fields();
-    if !fields.text_or_empty("url")?.is_empty() {
+fn write_crl(
+    request: &EngineRequest<'_>,
+    fields: CrlFields,
+    txn: &mut Transaction,
+) -> Result<ResponseBody, ApiError> {
+    if !fields.url.is_empty() {
         return Err(ApiError::invalid(
             "fetching a CRL from a URL is not supported: write its text to \"crl\", and again before it expires",
         ));
     }
-    let text = fields.text_or_empty("crl")?;
-    if text.is_empty() {
+    if fields.crl.is_empty() {
         return Err(ApiError::invalid("one of 'crl' or 'url' must be provided"));
     }
     let malformed = || ApiError::invalid("parsed CRL is nil: a CRL in PEM is expected");
-    let der = CertificateRevocationListDer::from_pem_slice(text.as_bytes()).map_err(|_| malformed())?;
+    let der = CertificateRevocationListDer::from_pem_slice(fields.crl.as_bytes()).map_err(|_| malformed())?;
     CertificateRevocationList::from_der(der.as_ref()).map_err(|_| malformed())?;
     let path = ["crl", request.param("name")];
     txn.put(request.mount.id, &path, kind::ENGINE, codec::encode(&der.as_ref().to_vec())?)?;
     Ok(ResponseBody::NoContent)
 }
 
-fn delete_crl(request: &EngineRequest<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn delete_crl(
+    request: &EngineRequest<'_>,
+    _: NoFields,
+    txn: &mut Transaction,
+) -> Result<ResponseBody, ApiError> {
     let (mount, name) = (request.mount.id, request.param("name"));
     if load_crl(mount, name, txn)?.is_some() {
         txn.delete(mount, &["crl", name])?;
@@ -296,13 +339,16 @@ fn colons(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().join(":")
 }
 
-fn login(request: &EngineRequest<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn login(
+    request: &EngineRequest<'_>,
+    fields: LoginFields,
+    txn: &mut Transaction,
+) -> Result<ResponseBody, ApiError> {
     let sent = client_certificates(request);
     let der = sent
         .first()
         .ok_or_else(|| ApiError::invalid("invalid certificate or no client certificate supplied"))?;
-    let name = request.fields().text_or_empty("name")?;
-    let role = matching_role(&name, &sent, request, txn)?;
+    let role = matching_role(&fields.name, &sent, request, txn)?;
     if !matches_cidrs(&role.token.bound_cidrs, &request.original.client_address) {
         return Err(ApiError::PermissionDenied);
     }

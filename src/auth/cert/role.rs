@@ -3,6 +3,8 @@
 use bincode::{Decode, Encode};
 use keystead_tls::{ChainError, verify_client_chain};
 use rustls::pki_types::{CertificateDer, pem::PemObject};
+use schemars::JsonSchema;
+use serde::Deserialize;
 use serde_json::{Map, Value};
 use x509_parser::{
     extensions::{GeneralName, ParsedExtension},
@@ -13,9 +15,15 @@ use crate::{
     barrier::MountId,
     framework::{
         EngineRequest, list_response,
-        token_params::{TOKEN_FIELDS, TokenParams},
+        token_params::{TokenFields, TokenParams},
     },
-    logical::{codec, error::ApiError, fields::Fields, glob::glob_matches, response::ResponseBody},
+    logical::{
+        codec,
+        error::ApiError,
+        fields::{NoFields, Ttl},
+        glob::glob_matches,
+        response::ResponseBody,
+    },
     state::transaction::{Transaction, kind},
 };
 
@@ -26,24 +34,43 @@ const MAX_CERTIFICATES: usize = 32;
 const ORGANIZATIONS: &str = "allowed_organizations";
 const OCSP_SERVERS: &str = "ocsp_servers_override";
 
-/// The request fields of a role of the auth method cert, without the `token_*` fields.
-pub const FIELDS: &[&str] = &[
-    "allowed_common_names",
-    "allowed_dns_sans",
-    "allowed_email_sans",
-    "allowed_metadata_extensions",
-    "allowed_names",
-    "allowed_organizational_units",
-    ORGANIZATIONS,
-    "allowed_uri_sans",
-    "certificate",
-    "display_name",
-    "lease",
-    "ocsp_enabled",
-    "ocsp_fail_open",
-    "ocsp_query_all_servers",
-    "required_extensions",
-];
+#[derive(Deserialize, JsonSchema)]
+pub(super) struct RoleFields {
+    /// The trusted CA certificates or client certificates, in PEM.
+    certificate: Option<String>,
+    /// Display name of the tokens. The default is the name of the role.
+    display_name: Option<String>,
+    /// Patterns of which one must match the common name, a DNS name or an email address.
+    allowed_names: Option<Vec<String>>,
+    /// Patterns of which one must match the common name (CN).
+    allowed_common_names: Option<Vec<String>>,
+    /// Patterns of which one must match a DNS name.
+    allowed_dns_sans: Option<Vec<String>>,
+    /// Patterns of which one must match an email address.
+    allowed_email_sans: Option<Vec<String>>,
+    /// Patterns of which one must match a URI.
+    allowed_uri_sans: Option<Vec<String>>,
+    /// Patterns of which one must match an organization (O).
+    allowed_organizations: Option<Vec<String>>,
+    /// Patterns of which one must match an organizational unit (OU).
+    allowed_organizational_units: Option<Vec<String>>,
+    /// Extensions that the certificate must have, as oid:pattern.
+    required_extensions: Option<Vec<String>>,
+    /// OIDs of extensions whose values become metadata of the token.
+    allowed_metadata_extensions: Option<Vec<String>>,
+    /// Oldest name of token_ttl.
+    lease: Option<Ttl>,
+    /// Not supported. It must be false.
+    ocsp_enabled: Option<bool>,
+    /// Has no effect without OCSP.
+    ocsp_servers_override: Option<Vec<String>>,
+    /// Has no effect without OCSP.
+    #[serde(rename = "ocsp_fail_open")]
+    _ocsp_fail_open: Option<bool>,
+    /// Has no effect without OCSP.
+    #[serde(rename = "ocsp_query_all_servers")]
+    _ocsp_query_all_servers: Option<bool>,
+}
 
 /// A role of the auth method cert: which client certificates can log in.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
@@ -153,14 +180,9 @@ impl Role {
             && self.required_extensions.iter().all(|wanted| has_extension(certificate, wanted))
     }
 
-    fn change(&mut self, fields: &Fields<'_>) -> Result<(), ApiError> {
-        // `lease` is the oldest name of `token_ttl`.
-        let mut token_fields = fields.only(TOKEN_FIELDS);
-        if let Some(lease) = fields.value("lease") {
-            token_fields.entry("ttl").or_insert_with(|| lease.clone());
-        }
-        self.token.change(&Fields(&token_fields))?;
-        if let Some(pem) = fields.text("certificate")?.filter(|pem| !pem.is_empty()) {
+    fn change(&mut self, fields: RoleFields, token: TokenFields) -> Result<(), ApiError> {
+        self.token.change(TokenFields { ttl: token.ttl.or(fields.lease), ..token })?;
+        if let Some(pem) = fields.certificate.filter(|pem| !pem.is_empty()) {
             let malformed = || ApiError::invalid("failed to parse certificate");
             let found = CertificateDer::pem_slice_iter(pem.as_bytes()).collect::<Result<Vec<_>, _>>();
             let found = found.map_err(|_| malformed())?;
@@ -186,17 +208,25 @@ impl Role {
         if self.certificates.is_empty() {
             return Err(ApiError::invalid("failed to parse certificate"));
         }
-        for (name, list) in [
-            ("allowed_names", &mut self.allowed_names),
-            ("allowed_common_names", &mut self.allowed_common_names),
-            ("allowed_dns_sans", &mut self.allowed_dns_sans),
-            ("allowed_email_sans", &mut self.allowed_email_sans),
-            ("allowed_uri_sans", &mut self.allowed_uri_sans),
-            ("allowed_organizational_units", &mut self.allowed_organizational_units),
-            ("required_extensions", &mut self.required_extensions),
-            ("allowed_metadata_extensions", &mut self.allowed_metadata_extensions),
+        for (name, list, sent) in [
+            ("allowed_names", &mut self.allowed_names, fields.allowed_names),
+            ("allowed_common_names", &mut self.allowed_common_names, fields.allowed_common_names),
+            ("allowed_dns_sans", &mut self.allowed_dns_sans, fields.allowed_dns_sans),
+            ("allowed_email_sans", &mut self.allowed_email_sans, fields.allowed_email_sans),
+            ("allowed_uri_sans", &mut self.allowed_uri_sans, fields.allowed_uri_sans),
+            (
+                "allowed_organizational_units",
+                &mut self.allowed_organizational_units,
+                fields.allowed_organizational_units,
+            ),
+            ("required_extensions", &mut self.required_extensions, fields.required_extensions),
+            (
+                "allowed_metadata_extensions",
+                &mut self.allowed_metadata_extensions,
+                fields.allowed_metadata_extensions,
+            ),
         ] {
-            if let Some(values) = fields.texts(name)? {
+            if let Some(values) = sent {
                 *list = values;
                 self.token.mark_used(name);
             }
@@ -204,13 +234,13 @@ impl Role {
         if self.required_extensions.iter().any(|wanted| !wanted.contains(':')) {
             return Err(ApiError::invalid("required_extensions are written as oid:value"));
         }
-        if let Some(name) = fields.text("display_name")? {
+        if let Some(name) = fields.display_name {
             self.display_name = if name.is_empty() { self.name.clone() } else { name };
         }
-        if fields.value(OCSP_SERVERS).is_some() {
+        if fields.ocsp_servers_override.is_some() {
             self.token.mark_used(OCSP_SERVERS);
         }
-        if fields.flag("ocsp_enabled")?.unwrap_or(false) {
+        if fields.ocsp_enabled.unwrap_or(false) {
             return Err(ApiError::invalid("OCSP is not supported: write CRLs to crls/<name>"));
         }
         Ok(())
@@ -247,27 +277,45 @@ impl Role {
     }
 }
 
+/// Whether the role that the request path names exists.
+pub(super) fn exists(request: &EngineRequest<'_>, txn: &mut Transaction) -> Result<bool, ApiError> {
+    Ok(Role::load(request.mount.id, request.param("name"), txn)?.is_some())
+}
+
 /// Lists the names of the roles.
-pub(super) fn list(request: &EngineRequest<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+pub(super) fn list(
+    request: &EngineRequest<'_>,
+    _: NoFields,
+    txn: &mut Transaction,
+) -> Result<ResponseBody, ApiError> {
     list_response(txn.list_page(request.mount.id, &["cert"], &request.original.page()?)?)
 }
 
 /// Returns the settings of a role.
-pub(super) fn read(request: &EngineRequest<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+pub(super) fn read(
+    request: &EngineRequest<'_>,
+    _: NoFields,
+    txn: &mut Transaction,
+) -> Result<ResponseBody, ApiError> {
     let role = Role::load(request.mount.id, request.param("name"), txn)?.ok_or(ApiError::NotFound)?;
     Ok(ResponseBody::data(role.to_json(&role.organizations(request.mount.id, txn)?)))
 }
 
 /// Creates or changes a role.
-pub(super) fn write(request: &EngineRequest<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+pub(super) fn write(
+    request: &EngineRequest<'_>,
+    (mut fields, token): (RoleFields, TokenFields),
+    txn: &mut Transaction,
+) -> Result<ResponseBody, ApiError> {
     let (mount, name) = (request.mount.id, request.param("name"));
     let mut role = Role::load(mount, name, txn)?.unwrap_or_else(|| Role {
         name: name.to_owned(),
         display_name: name.to_owned(),
         ..Role::default()
     });
-    role.change(&request.fields())?;
-    if let Some(patterns) = request.fields().texts(ORGANIZATIONS)? {
+    let organizations = fields.allowed_organizations.take();
+    role.change(fields, token)?;
+    if let Some(patterns) = organizations {
         role.store_organizations(patterns, mount, txn)?;
         role.token.mark_used(ORGANIZATIONS);
     }
@@ -276,7 +324,11 @@ pub(super) fn write(request: &EngineRequest<'_>, txn: &mut Transaction) -> Resul
 }
 
 /// Deletes a role.
-pub(super) fn delete(request: &EngineRequest<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+pub(super) fn delete(
+    request: &EngineRequest<'_>,
+    _: NoFields,
+    txn: &mut Transaction,
+) -> Result<ResponseBody, ApiError> {
     let (mount, name) = (request.mount.id, request.param("name"));
     if let Some(role) = Role::load(mount, name, txn)? {
         role.store_organizations(Vec::new(), mount, txn)?;

@@ -5,23 +5,27 @@ mod password;
 #[cfg(test)]
 mod tests;
 
+use std::sync::LazyLock;
+
 use bincode::{Decode, Encode};
+use schemars::JsonSchema;
+use serde::Deserialize;
 use serde_json::Map;
 
 use crate::{
     barrier::MountId,
     framework::{
-        AuthMethod, Description, Engine, EngineRequest, list_response,
+        Access, AuthMethod, Description, Engine, EngineRequest, list_response,
         lockout::{self, FailedLogins},
-        login_response, route,
-        token_params::{TOKEN_FIELDS, TokenParams},
+        login_response, reads, route,
+        token_params::{TokenFields, TokenParams},
+        writes,
     },
     logical::{
         client_address::matches_cidrs,
         codec,
         error::ApiError,
-        fields::Fields,
-        path::segments,
+        fields::NoFields,
         request::Operation::{Delete, List, Read, Update},
         response::ResponseBody,
     },
@@ -34,40 +38,54 @@ use crate::{
 };
 
 const MAX_NAME_BYTES: usize = 256;
-const POLICY_FIELDS: &[&str] = &["policies", "token_policies"];
 
 /// The auth method userpass.
 pub struct Userpass;
 
-static DESCRIPTION: Description = Description {
+static DESCRIPTION: LazyLock<Description> = LazyLock::new(|| Description {
     name: "userpass",
     type_name: "userpass",
     help: "People log in with a username and a password.",
-    routes: &[
-        route("login/{username}", &[Update], &["password"], login).login().prepare(check_password),
-        route("users", &[List], &[], list_users),
-        route("users/{username}", &[Read], &[], read_user),
-        route("users/{username}", &[Update], &["password", "password_hash"], write_user)
-            .with_fields(TOKEN_FIELDS)
-            .prepare(hash_password),
-        route("users/{username}", &[Delete], &[], delete_user),
-        route("users/{username}/password", &[Update], &["password", "password_hash"], write_password)
-            .prepare(hash_password),
-        route("users/{username}/policies", &[Update], POLICY_FIELDS, write_policies),
+    routes: vec![
+        route("login/{username}", &[Update], Access::Login, writes(login)).prepare(check_password),
+        route("users", &[List], Access::Token, reads(list_users)),
+        route("users/{username}", &[Read], Access::Token, reads(read_user)),
+        route("users/{username}", &[Update], Access::Token, writes(write_user))
+            .prepare(hash_password)
+            .exists(exists),
+        route("users/{username}", &[Delete], Access::Token, writes(delete_user)),
+        route("users/{username}/password", &[Update], Access::Token, writes(write_password))
+            .prepare(hash_password)
+            .exists(exists),
+        route("users/{username}/policies", &[Update], Access::Token, writes(write_policies)).exists(exists),
     ],
-};
+});
+
+#[derive(Deserialize, JsonSchema)]
+struct LoginFields {
+    /// Password of the user.
+    password: Option<SecretString>,
+}
+
+#[derive(Deserialize, JsonSchema)]
+struct PasswordFields {
+    /// New password of the user.
+    password: Option<SecretString>,
+    /// Instead of the password: its Argon2id hash in the PHC string format, with m=19456,t=2,p=1.
+    password_hash: Option<SecretString>,
+}
+
+#[derive(Deserialize, JsonSchema)]
+struct PolicyFields {
+    /// Policies of the user's tokens.
+    token_policies: Option<Vec<String>>,
+    /// Former name of token_policies.
+    policies: Option<Vec<String>>,
+}
 
 impl Engine for Userpass {
     fn description(&self) -> &'static Description {
         &DESCRIPTION
-    }
-
-    fn exists(&self, request: &EngineRequest<'_>, txn: &mut Transaction) -> Result<Option<bool>, ApiError> {
-        let mut segments = segments(request.path);
-        match (segments.next(), segments.next()) {
-            (Some("users"), Some(name)) => Ok(Some(User::load(request.mount.id, name, txn)?.is_some())),
-            _ => Ok(None),
-        }
     }
 
     fn canonical_name(&self, folder: &str, name: &str) -> Option<String> {
@@ -137,19 +155,29 @@ fn username<'a>(request: &EngineRequest<'a>) -> Result<&'a str, ApiError> {
     }
 }
 
+fn exists(request: &EngineRequest<'_>, txn: &mut Transaction) -> Result<bool, ApiError> {
+    Ok(User::load(request.mount.id, request.param("username"), txn)?.is_some())
+}
+
 /// Prepares a login: checks the password. An unknown user takes as long.
-fn check_password(request: &EngineRequest<'_>, txn: &mut Transaction) -> Result<Preparation, ApiError> {
-    let password = SecretString::new(request.fields().text_or_empty("password")?);
+fn check_password(
+    request: &EngineRequest<'_>,
+    fields: LoginFields,
+    txn: &mut Transaction,
+) -> Result<Preparation, ApiError> {
     let user = User::load(request.mount.id, username(request)?, txn)?;
-    if password.is_empty() {
-        return Err(ApiError::invalid("missing password"));
-    }
+    let password = fields.password.filter(|password| !password.is_empty());
+    let password = password.ok_or_else(|| ApiError::invalid("missing password"))?;
     Ok(Preparation::on_cpu(&request.original.client_address, move || {
         password::matches(password.expose(), user.as_ref().map(|user| user.hash.expose()))
     }))
 }
 
-fn login(request: &EngineRequest<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn login(
+    request: &EngineRequest<'_>,
+    _: LoginFields,
+    txn: &mut Transaction,
+) -> Result<ResponseBody, ApiError> {
     let (mount, name) = (request.mount, username(request)?);
     let password_matches: bool = txn.prepared()?;
     let user = User::load(mount.id, name, txn)?;
@@ -174,41 +202,55 @@ fn login(request: &EngineRequest<'_>, txn: &mut Transaction) -> Result<ResponseB
 }
 
 /// Prepares a new password: hashes it. The result is `None` if the request has none.
-fn hash_password(request: &EngineRequest<'_>, _txn: &mut Transaction) -> Result<Preparation, ApiError> {
-    let fields = request.fields();
-    let text = |name: &str| fields.text(name).map(|text| text.filter(|text| !text.is_empty()));
-    let hash = match (text("password")?, text("password_hash")?) {
+fn hash_password(
+    request: &EngineRequest<'_>,
+    fields: PasswordFields,
+    _txn: &mut Transaction,
+) -> Result<Preparation, ApiError> {
+    let given = |text: Option<SecretString>| text.filter(|text| !text.is_empty());
+    let hash = match (given(fields.password), given(fields.password_hash)) {
         (Some(_), Some(_)) => {
             return Err(ApiError::invalid("only one of password and password_hash can be given"));
         }
         (Some(password), None) => {
-            let password = SecretString::new(password);
             return Ok(Preparation::on_cpu(&request.original.client_address, move || {
                 password::hash(password.expose()).map(Some)
             }));
         }
-        (None, Some(hash)) if !password::is_hash(&hash) => {
+        (None, Some(hash)) if !password::is_hash(hash.expose()) => {
             return Err(ApiError::invalid(
                 "password_hash must be an Argon2id hash in the PHC string format, with m=19456,t=2,p=1",
             ));
         }
-        (None, hash) => hash.map(SecretString::new),
+        (None, hash) => hash,
     };
     Ok(Preparation::new(async { Ok(hash) }))
 }
 
-fn list_users(request: &EngineRequest<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn list_users(
+    request: &EngineRequest<'_>,
+    _: NoFields,
+    txn: &mut Transaction,
+) -> Result<ResponseBody, ApiError> {
     list_response(txn.list_page(request.mount.id, &["user"], &request.original.page()?)?)
 }
 
-fn read_user(request: &EngineRequest<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn read_user(
+    request: &EngineRequest<'_>,
+    _: NoFields,
+    txn: &mut Transaction,
+) -> Result<ResponseBody, ApiError> {
     let user = User::load(request.mount.id, username(request)?, txn)?.ok_or(ApiError::NotFound)?;
     let mut data = Map::new();
     user.token.add_to(&mut data);
     Ok(ResponseBody::data(data))
 }
 
-fn write_user(request: &EngineRequest<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn write_user(
+    request: &EngineRequest<'_>,
+    (_, fields): (PasswordFields, TokenFields),
+    txn: &mut Transaction,
+) -> Result<ResponseBody, ApiError> {
     let name = username(request)?;
     let hash: Option<SecretString> = txn.prepared()?;
     let mut user = match (User::load(request.mount.id, name, txn)?, hash) {
@@ -217,12 +259,16 @@ fn write_user(request: &EngineRequest<'_>, txn: &mut Transaction) -> Result<Resp
         (None, Some(hash)) => User { hash, token: TokenParams::default() },
         (None, None) => return Err(ApiError::invalid("missing password")),
     };
-    user.token.change(&request.fields())?;
+    user.token.change(fields)?;
     user.store(request.mount.id, name, txn)?;
     Ok(ResponseBody::NoContent)
 }
 
-fn delete_user(request: &EngineRequest<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn delete_user(
+    request: &EngineRequest<'_>,
+    _: NoFields,
+    txn: &mut Transaction,
+) -> Result<ResponseBody, ApiError> {
     let (mount, name) = (request.mount.id, username(request)?);
     if User::load(mount, name, txn)?.is_some() {
         txn.delete(mount, &["user", name])?;
@@ -236,7 +282,11 @@ fn existing_user(request: &EngineRequest<'_>, txn: &mut Transaction) -> Result<U
     user.ok_or_else(|| ApiError::invalid("username does not exist"))
 }
 
-fn write_password(request: &EngineRequest<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn write_password(
+    request: &EngineRequest<'_>,
+    _: PasswordFields,
+    txn: &mut Transaction,
+) -> Result<ResponseBody, ApiError> {
     let hash: Option<SecretString> = txn.prepared()?;
     let mut user = existing_user(request, txn)?;
     user.hash = hash.ok_or_else(|| ApiError::invalid("missing password"))?;
@@ -244,9 +294,14 @@ fn write_password(request: &EngineRequest<'_>, txn: &mut Transaction) -> Result<
     Ok(ResponseBody::NoContent)
 }
 
-fn write_policies(request: &EngineRequest<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn write_policies(
+    request: &EngineRequest<'_>,
+    fields: PolicyFields,
+    txn: &mut Transaction,
+) -> Result<ResponseBody, ApiError> {
     let mut user = existing_user(request, txn)?;
-    user.token.change(&Fields(&request.fields().only(POLICY_FIELDS)))?;
+    let PolicyFields { token_policies, policies } = fields;
+    user.token.change(TokenFields { token_policies, policies, ..TokenFields::default() })?;
     user.store(request.mount.id, username(request)?, txn)?;
     Ok(ResponseBody::NoContent)
 }

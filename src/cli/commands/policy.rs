@@ -349,11 +349,12 @@ fn test(invocation: &mut Invocation<'_, '_>) -> Outcome {
     }
     let acl = Acl::new(&policies, |_| None);
     // Without a server, assume that auth methods have their default paths.
-    let asked = registry::mounts_with_all_auth_methods()
-        .and_then(|mounts| canonical_request_path(&path, capability.operation(), &mounts));
+    let mounts =
+        registry::mounts_with_all_auth_methods().map_err(|error| invocation.fail(&error.to_string()))?;
+    let asked = canonical_request_path(&path, capability.operation(), &mounts);
     let asked = asked.map_err(|error| invocation.fail(&error.to_string()))?;
     let PolicyCheck { allowed, reason: why, decision } =
-        check_policies(&acl, capability, &asked, &params, wrap_ttl_s);
+        check_policies(&acl, capability, &asked, &mounts, &params, wrap_ttl_s);
     let templated =
         policies.iter().flat_map(|policy| &policy.rules).filter(|rule| rule.is_templated()).count();
     let (ui, format) = invocation.printer();

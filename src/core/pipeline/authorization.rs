@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use super::{
     context::RequestContext,
+    engine_requests::engine_access,
     route::{Access, Route},
 };
 use crate::{
@@ -60,11 +61,16 @@ pub enum UseLimit {
 }
 
 /// Proof that the token of a request is valid, or that its route needs none.
-pub struct Authenticated(Caller);
+pub struct Authenticated {
+    caller: Caller,
+    /// Which callers may use the route, according to the configuration and the mounts.
+    access: Access,
+}
 
 /// Proof that the policies allow a request.
 pub struct Authorized {
     caller: Caller,
+    access: Access,
     sudo: bool,
     /// Whether the request writes to a path that does not exist yet.
     ///
@@ -75,6 +81,7 @@ pub struct Authorized {
 /// Proof that the audit devices have the entry about a request.
 pub struct Audited {
     caller: Caller,
+    access: Access,
     sudo: bool,
 }
 
@@ -101,15 +108,17 @@ impl UncheckedCall<'_> {
         let Self { core, request, context, route, unsealed } = *self;
         // A node of this cluster has proved its identity with its certificate.
         if request.internal {
-            return Ok(Authenticated(Caller::Anonymous));
+            return Ok(Authenticated { caller: Caller::Anonymous, access: Access::ClusterMember });
         }
         let access = match core.access(context, route) {
-            Access::LoginOrToken if core.is_login_path(request, unsealed, txn)? => Access::Public,
-            Access::LoginOrToken => Access::Token,
+            Access::OfEngine => {
+                let mounts = core.mounts.table(&unsealed.barrier, txn)?;
+                engine_access(&mounts, &request.path, request.operation)
+            }
             other => other,
         };
         let caller = match (access, &request.token) {
-            (Access::Public, _) | (Access::OptionalToken, None) => Caller::Anonymous,
+            (Access::Public | Access::Login, _) | (Access::OptionalToken, None) => Caller::Anonymous,
             (_, None) => return Err(refused(route, ApiError::unauthenticated())),
             (_, Some(token)) => match core.lookup_token(token, unsealed, txn)? {
                 Some(record) if record.admits(&request.client_address) => Caller::Holder(record),
@@ -122,7 +131,7 @@ impl UncheckedCall<'_> {
                 None => return Err(refused(route, ApiError::InvalidToken)),
             },
         };
-        Ok(Authenticated(caller))
+        Ok(Authenticated { caller, access })
     }
 }
 
@@ -153,12 +162,12 @@ impl Core {
 impl Authenticated {
     /// Returns the sender of the request: the holder of a token, or an anonymous client.
     pub fn caller(&self) -> &Caller {
-        &self.0
+        &self.caller
     }
 
     /// Whether the token has a limited number of uses.
     pub fn has_use_limit(&self) -> bool {
-        matches!(&self.0, Caller::Holder(record) if record.uses_left > 0)
+        matches!(&self.caller, Caller::Holder(record) if record.uses_left > 0)
     }
 
     /// Counts a use of a use-limited token, even if the request fails. The last use ends the token.
@@ -166,7 +175,9 @@ impl Authenticated {
     /// # Errors
     /// If the record cannot be written.
     pub fn count_use(&self, call: &UncheckedCall<'_>, txn: &mut Transaction) -> Result<(), ApiError> {
-        let (Caller::Holder(record), Some(token)) = (&self.0, &call.request.token) else { return Ok(()) };
+        let (Caller::Holder(record), Some(token)) = (&self.caller, &call.request.token) else {
+            return Ok(());
+        };
         if record.token_type == TokenType::Batch || record.uses_left == 0 {
             return Ok(());
         }
@@ -186,17 +197,16 @@ impl Authenticated {
     /// # Errors
     /// [`ApiError::PermissionDenied`].
     pub fn authorize(self, call: &UncheckedCall<'_>, txn: &mut Transaction) -> Result<Authorized, ApiError> {
-        let UncheckedCall { core, request, context, route, unsealed } = *call;
-        let record = match (core.access(context, route), &self.0) {
-            _ if request.internal => return Ok(Authorized::without_policies(self.0)),
-            (Access::Public | Access::OptionalToken, _) => return Ok(Authorized::without_policies(self.0)),
-            // `authenticate` found a login path.
-            (Access::LoginOrToken, Caller::Anonymous) => return Ok(Authorized::without_policies(self.0)),
-            (Access::Token | Access::Sudo | Access::LoginOrToken, Caller::Holder(record)) => record,
-            (Access::Token | Access::Sudo, Caller::Anonymous)
-            | (Access::ClusterMember | Access::KeyShares, _) => {
-                return Err(ApiError::PermissionDenied);
+        let UncheckedCall { core, request, route, unsealed, .. } = *call;
+        let Self { caller, access } = self;
+        let record = match (access, &caller) {
+            (Access::Token | Access::Sudo, Caller::Holder(record)) => record,
+            _ if request.internal
+                || matches!(access, Access::Public | Access::Login | Access::OptionalToken) =>
+            {
+                return Ok(Authorized { caller, access, sudo: false, creates: false });
             }
+            _ => return Err(ApiError::PermissionDenied),
         };
         let acl = core.policies.acl(record, &unsealed.barrier, txn)?;
         // A root token may create and update. Audit entries say which it was.
@@ -210,20 +220,15 @@ impl Authenticated {
             data: &request.data,
             wrap_ttl_s: request.wrap_ttl_s,
         });
-        if !decision.allowed() || (route.access == Access::Sudo && !decision.sudo) {
+        if !decision.allowed() || (access == Access::Sudo && !decision.sudo) {
             metrics::counter!("keystead_core_denied_total").increment(1);
             return Err(refused(route, ApiError::PermissionDenied));
         }
-        Ok(Authorized { caller: self.0, sudo: decision.sudo, creates })
+        Ok(Authorized { caller, access, sudo: decision.sudo, creates })
     }
 }
 
 impl Authorized {
-    /// Authorizes a request that no policy restricts: a login, or a request of another node.
-    fn without_policies(caller: Caller) -> Self {
-        Self { caller, sudo: false, creates: false }
-    }
-
     /// Sends the entry about the request to the audit devices.
     ///
     /// The caller must wait until one of them has recorded it before it changes anything.
@@ -232,7 +237,7 @@ impl Authorized {
     /// If the table of audit devices cannot be read.
     pub fn audit(self, call: &UncheckedCall<'_>, txn: &mut Transaction) -> Result<Audited, ApiError> {
         call.audit_request(&self.caller, self.creates, None, txn)?;
-        Ok(Audited { caller: self.caller, sudo: self.sudo })
+        Ok(Audited { caller: self.caller, access: self.access, sudo: self.sudo })
     }
 }
 
@@ -240,6 +245,11 @@ impl Audited {
     /// Returns the sender of the request: the holder of a token, or an anonymous client.
     pub fn caller(&self) -> &Caller {
         &self.caller
+    }
+
+    /// Whether the request is a login.
+    pub fn is_login(&self) -> bool {
+        self.access == Access::Login
     }
 
     /// Whether the caller's policies grant `sudo` on the path.

@@ -44,7 +44,7 @@ const UNLOCK: &str = "/unlock/";
 
 /// Sets the canonical form of a path: no final slash, names as stored. Returns whether it changed.
 ///
-/// Names below auth methods need `mounts`. Without mounts they stay as the client sent them.
+/// Names below a mount need `mounts`. Without mounts they stay as the client sent them.
 pub fn resolve(path: &mut RequestPath, operation: Operation, mounts: Option<&MountTable>) -> bool {
     let canonical = canonical_path(path.sent(), operation, mounts);
     if canonical == path.as_str() {
@@ -55,15 +55,13 @@ pub fn resolve(path: &mut RequestPath, operation: Operation, mounts: Option<&Mou
     true
 }
 
-/// Whether the canonical form of a path depends on the mount table.
-///
-/// That is so for names of auth methods, and for a slash that a mount may remove.
-fn needs_mounts(path: &str, operation: Operation) -> bool {
-    names_auth_method(path) || is_write_to_folder(path, operation)
+/// Whether the canonical form of a path depends on the engine that is mounted there.
+fn needs_mounts(path: &str) -> bool {
+    names_auth_method(path) || is_below_secrets_engine(path)
 }
 
-fn is_write_to_folder(path: &str, operation: Operation) -> bool {
-    operation == Operation::Update && path.ends_with('/')
+fn is_below_secrets_engine(path: &str) -> bool {
+    !path.starts_with("sys/") && !path.starts_with("auth/")
 }
 
 /// Whether a path is below an auth method other than `token`, or names leases of such a method.
@@ -90,21 +88,13 @@ pub fn canonical_path<'p>(sent: &'p str, operation: Operation, mounts: Option<&M
         _ => sent.strip_suffix('/').unwrap_or(sent),
     };
     if names_auth_method(sent) {
-        let named = &bare[lease_start(bare)..];
-        return match mounts.and_then(|mounts| mounts.route(named)) {
-            Some((mount, below)) => match registry::auth_method(mount) {
-                Some(method) => below_method(bare, bare.len() - below.len(), |folder, name| {
-                    method.canonical_name(folder, name)
-                }),
-                None => Cow::Borrowed(bare),
-            },
-            None => Cow::Borrowed(bare),
-        };
+        return with_stored_name(bare, lease_start(bare), mounts);
     }
-    if !sent.starts_with("sys/") && !sent.starts_with("auth/") {
-        let trims = is_write_to_folder(sent, operation)
+    if is_below_secrets_engine(sent) {
+        let trims = operation == Operation::Update
+            && sent.ends_with('/')
             && mounts.and_then(|mounts| mounts.route(sent)).is_some_and(|(mount, _)| mount.trims_slashes());
-        return Cow::Borrowed(if trims { bare } else { sent });
+        return with_stored_name(if trims { bare } else { sent }, 0, mounts);
     }
     if let Some(prefix) = LOWERCASE_NAMES.iter().find(|prefix| bare.starts_with(**prefix)) {
         return Cow::Owned(format!("{prefix}{}", bare[prefix.len()..].to_lowercase()));
@@ -119,14 +109,17 @@ pub fn canonical_path<'p>(sent: &'p str, operation: Operation, mounts: Option<&M
     }
 }
 
-/// Replaces the name in `<folder>/<name>[/..]`, which begins at `start`, with the result of
-/// `stored`.
-fn below_method(path: &str, start: usize, stored: impl Fn(&str, &str) -> Option<String>) -> Cow<'_, str> {
-    let mut segments = path[start..].splitn(3, '/');
+/// Replaces the name in `<mount>/<folder>/<name>[/..]`, which begins at `start`, with its stored
+/// form.
+fn with_stored_name<'p>(path: &'p str, start: usize, mounts: Option<&MountTable>) -> Cow<'p, str> {
+    let Some((mount, below)) = mounts.and_then(|mounts| mounts.route(&path[start..])) else {
+        return Cow::Borrowed(path);
+    };
+    let mut segments = below.splitn(3, '/');
     let (Some(folder), Some(name)) = (segments.next(), segments.next()) else { return Cow::Borrowed(path) };
-    match stored(folder, name) {
+    match registry::engine(mount).and_then(|engine| engine.canonical_name(folder, name)) {
         Some(stored) if stored != name => {
-            let start = start + folder.len() + 1;
+            let start = path.len() - below.len() + folder.len() + 1;
             Cow::Owned(format!("{}{stored}{}", &path[..start], &path[start + name.len()..]))
         }
         _ => Cow::Borrowed(path),
@@ -139,7 +132,7 @@ impl Core {
     /// Uses the mounts that this node knows.
     pub(crate) fn resolve_path(&self, request: &mut Request) -> bool {
         // Without the mounts, the request is not authorized either.
-        let mounts = match needs_mounts(request.path.sent(), request.operation) {
+        let mounts = match needs_mounts(request.path.sent()) {
             true => self.cached_record(&self.mounts).ok().flatten(),
             false => None,
         };
@@ -154,7 +147,7 @@ impl Core {
         txn: &mut Transaction,
     ) -> Result<(), ApiError> {
         let (path, operation) = (&request.path, request.operation);
-        if !needs_mounts(path.sent(), operation) {
+        if !needs_mounts(path.sent()) {
             return Ok(());
         }
         let mounts = self.mounts.table(&unsealed.barrier, txn)?;

@@ -1,6 +1,12 @@
 //! What a node keeps about a request while it handles it.
 
-use std::path::{Path, PathBuf};
+use std::{
+    path::{Path, PathBuf},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+};
 
 use parking_lot::Mutex;
 use tokio::sync::OwnedSemaphorePermit;
@@ -31,6 +37,25 @@ pub struct RequestContext {
     pub no_unseal_reset: bool,
     /// Whether key holders need a token besides their shares on this listener.
     pub token_required: bool,
+    /// Whether the request may change something. If so, its outcome after a timeout is unknown.
+    pub may_write: MayWrite,
+}
+
+/// Whether a request may change something. Copies share the value.
+///
+/// The route says so at first. It also becomes true when a read tries to write.
+#[derive(Clone, Default)]
+pub struct MayWrite(Arc<AtomicBool>);
+
+impl MayWrite {
+    pub(super) fn set(&self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether the request may change something, as far as is known now.
+    pub fn is_set(&self) -> bool {
+        self.0.load(Ordering::Relaxed)
+    }
 }
 
 /// The file with an uploaded snapshot. Dropping the value deletes the file.

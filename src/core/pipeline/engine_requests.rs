@@ -2,21 +2,22 @@
 
 use super::{
     authorization::Caller,
-    route::{Call, Route},
+    route::{Access, Call, Route},
+    routes::{self, ENGINE_ROUTES},
 };
 use crate::{
     core::{
         Core, registry,
         sys::{access::wrapping, catalog},
     },
-    framework::EngineRequest,
+    framework::{EngineRequest, EngineRoute},
     logical::{
         error::ApiError,
-        fields::Fields,
+        path::RequestPath,
         request::{Operation, Request},
         response::ResponseBody,
     },
-    state::transaction::Transaction,
+    state::{mounts::MountTable, transaction::Transaction},
     token::{self, Unsealed},
 };
 
@@ -26,7 +27,7 @@ pub(in crate::core) fn run_engine(call: &Call<'_>, txn: &mut Transaction) -> Res
     let table = core.mounts.table(&unsealed.barrier, txn)?;
     let path = request.path.as_str();
     let (mount, rest) = table.route(path).ok_or_else(|| ApiError::NoRoute(path.to_owned()))?;
-    if Fields(&request.data).value("read_snapshot_id").is_some() && !request.operation.writes() {
+    if request.data.get("read_snapshot_id").is_some_and(|id| !id.is_null()) && !request.operation.writes() {
         return Err(ApiError::invalid("unable to lock snapshot: loaded snapshots not supported"));
     }
     let engine = registry::engine(mount).ok_or_else(|| catalog::missing_path(path))?;
@@ -46,7 +47,37 @@ pub(in crate::core) fn run_engine(call: &Call<'_>, txn: &mut Transaction) -> Res
     engine.handle(&engine_request, txn)
 }
 
+/// Finds the route of the engine that is mounted at a path.
+fn engine_route(
+    mounts: &MountTable,
+    path: &RequestPath,
+    operation: Operation,
+) -> Option<&'static EngineRoute> {
+    let (mount, rest) = mounts.route(path.as_str())?;
+    registry::find_route(mount, rest, operation)
+}
+
+/// Returns which callers may use a path below a mount. An unknown path needs a token.
+pub(in crate::core) fn engine_access(
+    mounts: &MountTable,
+    path: &RequestPath,
+    operation: Operation,
+) -> Access {
+    engine_route(mounts, path, operation).map_or(Access::Token, |route| route.access)
+}
+
 impl Core {
+    /// Finds the route of a request. Below a mount, the engine's route says whether it writes.
+    ///
+    /// The mounts of this node may be outdated. That does no harm: the leader can run every read,
+    /// and a read that writes runs again on the leader.
+    pub(in crate::core) fn route_of(&self, request: &Request) -> Route {
+        let route = routes::find_for(request);
+        let mounts = route.is_mounted().then(|| self.cached_record(&self.mounts).ok().flatten()).flatten();
+        let of_engine = mounts.and_then(|mounts| engine_route(&mounts, &request.path, request.operation));
+        of_engine.map_or(route, |of_engine| ENGINE_ROUTES[usize::from(of_engine.action.writes)])
+    }
+
     /// Whether a request writes to a path that does not exist yet.
     ///
     /// It then needs the capability `create` instead of `update`.
@@ -68,21 +99,7 @@ impl Core {
         }
         let table = self.mounts.table(&unsealed.barrier, txn)?;
         let Some((mount, rest)) = table.route(request.path.as_str()) else { return Ok(false) };
-        let Some(engine) = registry::engine(mount) else { return Ok(false) };
-        let request = EngineRequest::new(request, rest, mount, self.lease_limits(), unsealed);
-        let exists = engine.exists(&request, txn)?;
-        Ok(exists == Some(false))
-    }
-
-    /// Whether the path of a request is a login path of an auth method.
-    pub(in crate::core) fn is_login_path(
-        &self,
-        request: &Request,
-        unsealed: &Unsealed,
-        txn: &mut Transaction,
-    ) -> Result<bool, ApiError> {
-        let table = self.mounts.table(&unsealed.barrier, txn)?;
-        let found = table.route(request.path.as_str());
-        Ok(found.is_some_and(|(mount, rest)| registry::is_login(mount, rest, request.operation)))
+        let Some(route) = registry::find_route(mount, rest, request.operation) else { return Ok(false) };
+        route.creates(&EngineRequest::new(request, rest, mount, self.lease_limits(), unsealed), txn)
     }
 }

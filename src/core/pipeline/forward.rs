@@ -9,7 +9,7 @@ use bytes::Bytes;
 use keystead_raft::ForwardError;
 use tokio::time::Instant;
 
-use super::{context::RequestContext, route::Route, routes, single_flight::LeaderOutcome, wait_for_leader};
+use super::{context::RequestContext, route::Route, single_flight::LeaderOutcome, wait_for_leader};
 use crate::{
     core::Core,
     logical::{
@@ -47,6 +47,7 @@ impl Core {
     ) -> Result<ResponseBody, ApiError> {
         let (_, replica) = self.open()?;
         request.base_index = replica.state().applied().log_id.map_or(0, |id| id.index);
+        let writes = route.writes(request.operation) || context.may_write.is_set();
         let mut request = Arc::new(request);
         let mut context = Arc::clone(context);
         let mut deadline = Instant::now() + self.settings.election_wait;
@@ -96,7 +97,7 @@ impl Core {
             }
             let leaderless = request.retry && replica.leadership().borrow().is_leaderless();
             if leaderless || Instant::now() >= deadline {
-                let unknown = request.retry && request.operation.writes();
+                let unknown = request.retry && writes;
                 return Err(if unknown { ApiError::OutcomeUnknown } else { ApiError::NoLeader });
             }
             wait_for_leader(&*replica, deadline).await;
@@ -120,7 +121,7 @@ impl Core {
             Ok(mut request) => {
                 self.resolve_path(&mut request);
                 let id = request.id;
-                let route = routes::find_for(&request);
+                let route = self.route_of(&request);
                 match self.run_as_leader(Arc::new(request), Arc::default(), &route).await {
                     LeaderOutcome::Answered(result) => {
                         Response { id, result }.encode().map(ForwardReply::Answered)

@@ -155,7 +155,7 @@ async fn run_transaction(
         }
         // A request that changes nothing, such as a refused one, needs locks only after a conflict.
         let locks = core.record_locks.lock_set(txn.read_records(), txn.read_folders(), txn.written_records());
-        let must_wait = needs_log_entry(request, &txn) && !ticket.lock_or_enqueue(&locks);
+        let must_wait = needs_log_entry(call, &txn) && !ticket.lock_or_enqueue(&locks);
         context.audit.wait_written().await?;
         if must_wait {
             drop((txn, result));
@@ -182,8 +182,8 @@ async fn run_transaction(
 /// The response to a retried write does, even if it changes nothing. An earlier attempt may still be
 /// on its way through the network. It has to find its response there, and must not run on a newer
 /// state.
-fn needs_log_entry(request: &Request, txn: &Transaction) -> bool {
-    txn.write_count() > 0 || (request.retry && request.operation.writes())
+fn needs_log_entry(call: &UncheckedCall<'_>, txn: &Transaction) -> bool {
+    txn.write_count() > 0 || (call.request.retry && call.route.writes(call.request.operation))
 }
 
 /// Commits the transaction of a request. `None` if a record that it read has changed.
@@ -194,7 +194,7 @@ async fn commit(
     replica: &dyn Consensus,
 ) -> Result<Option<LeaderOutcome>, ApiError> {
     let UncheckedCall { request, context, unsealed, .. } = *call;
-    if needs_log_entry(request, &txn) {
+    if needs_log_entry(call, &txn) {
         if txn.write_count() > 0 {
             check_disk_space(request.operation, &txn, replica)?;
         }

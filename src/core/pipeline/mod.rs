@@ -11,7 +11,7 @@ pub mod authorization;
 pub mod body_limit;
 pub mod canonical;
 pub mod context;
-mod engine_requests;
+pub(super) mod engine_requests;
 mod forward;
 pub(super) mod in_flight;
 mod leader;
@@ -84,12 +84,15 @@ impl Core {
     ) -> (Response, RequestCompletion<'_>) {
         let started = Instant::now();
         self.resolve_path(&mut request);
-        let route = routes::find_for(&request);
+        let route = self.route_of(&request);
         let (id, operation, path) = (request.id, request.operation, request.path.clone());
         let in_flight = InFlightRequest::new(&request);
         // Long listings do not wait for anything, and `sys/in-flight-req` lists itself.
         let list_at_start = operation == Operation::List || route.path == "sys/in-flight-req";
         let context = Arc::new(context);
+        if route.writes(operation) {
+            context.may_write.set();
+        }
         let running = self.run_request(request, &context, &route);
         let mut result = self.in_flight.track(in_flight, list_at_start, running).await;
         if let Ok(body) = &mut result {
@@ -311,7 +314,8 @@ impl Core {
     /// Runs `work` in a linearizable read. `work` may run more than once.
     ///
     /// It sees every write that was acknowledged before the request came in, at one point in time.
-    /// [`ApiError::LeaderOnly`] means that this node lags, or that the data keep changing.
+    /// [`ApiError::LeaderOnly`] means that `work` writes, that this node lags, or that the data
+    /// keep changing.
     pub(super) async fn linearizable_read<T>(
         &self,
         request: &Request,
@@ -348,6 +352,14 @@ impl Core {
                 deadline = tokio::time::Instant::now() + self.settings.election_wait;
                 continue;
             }
+            if result.is_err() {
+                txn.discard_writes();
+            }
+            if txn.write_count() > 0 || txn.take_preparation().is_some() {
+                metrics::counter!("keystead_core_reads_rerun_on_leader_total").increment(1);
+                context.may_write.set();
+                return Err(ApiError::LeaderOnly);
+            }
             if txn.reads_are_consistent()? && replica.confirm_read(&barrier) {
                 return result;
             }
@@ -363,8 +375,8 @@ impl Core {
     /// The type of the mount that handled a request. As in Vault, it is empty where no token is
     /// needed.
     fn mount_type(&self, path: &RequestPath, route: &Route, body: &ResponseBody) -> String {
-        let is_login = route.access == Access::LoginOrToken
-            && matches!(body, ResponseBody::Logical(logical) if logical.auth.is_some());
+        let is_login =
+            route.is_mounted() && matches!(body, ResponseBody::Logical(logical) if logical.auth.is_some());
         if is_login || matches!(route.access, Access::Public | Access::OptionalToken) {
             return String::new();
         }

@@ -7,6 +7,7 @@ use keystead_raft::BoxFuture;
 use serde_json::{Map, Value, json};
 
 use super::{authorization::Audited, context::RequestContext};
+pub use crate::framework::Access;
 use crate::{
     core::Core,
     logical::{
@@ -19,27 +20,6 @@ use crate::{
     token::Unsealed,
 };
 
-/// Which callers may use an endpoint.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Access {
-    /// Every client, without a token.
-    Public,
-    /// Every client. A valid token shows more.
-    OptionalToken,
-    /// Every client on the login paths of an auth method. Elsewhere as `Token`.
-    LoginOrToken,
-    /// Clients with a token whose policies allow the request.
-    Token,
-    /// Clients with a token whose policies allow the request and grant `sudo`.
-    Sudo,
-    /// Key holders, who authorize the request with their key shares. They also need a token whose
-    /// policies allow the request, unless `enable_unauthenticated_access` in the configuration file
-    /// names the endpoint.
-    KeyShares,
-    /// Nodes of this cluster. For clients the path does not exist.
-    ClusterMember,
-}
-
 /// The function that handles requests of an endpoint, and the node on which it runs.
 #[derive(Clone, Copy)]
 pub enum Action {
@@ -48,7 +28,7 @@ pub enum Action {
     Local(NodeFn),
     /// On the node that received the request, while it is unsealed.
     Node(NodeFn),
-    /// On any unsealed node, in a linearizable read.
+    /// On any unsealed node, in a linearizable read. If it writes, it runs again on the leader.
     Read(TxnFn),
     /// On the leader, in a transaction without writes. For answers that only the leader has.
     LeaderRead(TxnFn),
@@ -206,7 +186,16 @@ impl Route {
 
     /// Whether this is the route of all secrets engines or auth methods, not that of one endpoint.
     pub fn is_mounted(&self) -> bool {
-        matches!(self.path, "*" | "auth/*")
+        self.access == Access::OfEngine
+    }
+
+    /// Whether a request may change something, so that it must run at most once.
+    pub fn writes(&self, operation: Operation) -> bool {
+        match self.action {
+            Action::Write(_) => true,
+            Action::Read(_) | Action::LeaderRead(_) => false,
+            Action::Local(_) | Action::Node(_) | Action::Effect(_) => operation.writes(),
+        }
     }
 
     /// Whether a request counts as a use of a use-limited token.

@@ -56,21 +56,14 @@ pub const TABLES: &[&[Route]] = &[
     wrapping::ROUTES,
 ];
 
-/// The routes of all secrets engines. Any node serves reads, the leader serves writes.
+/// The routes of all secrets engines and auth methods: one for reads, and one for writes.
+///
+/// [`find`] chooses by the operation. [`Core::route_of`] corrects that with the engine's own route.
+///
+/// [`Core::route_of`]: crate::core::Core::route_of
 pub const ENGINE_ROUTES: [Route; 2] = [
-    route("*", &[Read, List], Access::Token, Action::Read(engine_requests::run_engine)),
-    route("*", &[Update, Patch, Delete], Access::Token, Action::Write(engine_requests::run_engine)),
-];
-
-/// Paths of auth methods other than `token`.
-const AUTH_METHOD_ROUTES: [Route; 2] = [
-    route("auth/*", &[Read, List], Access::LoginOrToken, Action::Read(engine_requests::run_engine)),
-    route(
-        "auth/*",
-        &[Update, Patch, Delete],
-        Access::LoginOrToken,
-        Action::Write(engine_requests::run_engine),
-    ),
+    route("*", &[Read, List], Access::OfEngine, Action::Read(engine_requests::run_engine)),
+    route("*", &[Update, Patch, Delete], Access::OfEngine, Action::Write(engine_requests::run_engine)),
 ];
 
 /// Paths of the vault itself that do not exist. The error is returned only to clients with a token.
@@ -120,7 +113,7 @@ pub fn find(path: &RequestPath, operation: Operation) -> Route {
         return unsupported(route);
     }
     if matches("auth/*", path) && !path.starts_with("auth/token/") {
-        return AUTH_METHOD_ROUTES[usize::from(operation.writes())];
+        return ENGINE_ROUTES[usize::from(operation.writes())];
     }
     UNKNOWN
 }
@@ -187,7 +180,7 @@ mod tests {
             ("secret/data/a", Update, "*", Leader),
             ("secret/metadata/", List, "*", LinearizableRead),
             ("auth/token/lookup-self", Read, "auth/token/lookup-self", LinearizableRead),
-            ("auth/userpass/login/x", Update, "auth/*", Leader),
+            ("auth/userpass/login/x", Update, "*", Leader),
             ("", Read, "*", LinearizableRead),
         ] {
             assert_eq!(found(path, operation), (row, runs_on), "{path} {operation:?}");

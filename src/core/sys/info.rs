@@ -212,7 +212,7 @@ pub(in crate::core) fn help(call: &Call<'_>, txn: &mut Transaction) -> Result<Re
             "Request:        {trimmed}\nMount:          {} ({})\n\n{}",
             mount.path,
             mount.type_name,
-            registry::help(mount)
+            registry::help(mount, rest)
         )
     } else {
         let lines = routes.iter().map(|route| {
@@ -258,7 +258,9 @@ fn openapi_document(call: &Call<'_>, txn: &mut Transaction) -> Result<ResponseBo
 
 /// Adds the paths of a mount to an OpenAPI document.
 fn add_mount(document: &mut Value, mount: &MountEntry) {
-    for (path, description) in framework::openapi::paths(mount, registry::routes(mount)) {
+    let mut added = framework::openapi::Document::default();
+    added.add(&mount.path, registry::routes(mount));
+    for (path, description) in added.into_json(VERSION)["paths"].as_object().cloned().unwrap_or_default() {
         document["paths"][path] = description;
     }
 }

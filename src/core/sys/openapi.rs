@@ -47,7 +47,7 @@ fn describe(entry: &mut Value, pattern: &str, route: &Route) {
     match route.access {
         Access::Sudo => entry["x-vault-sudo"] = json!(true),
         Access::Public | Access::OptionalToken => entry["x-vault-unauthenticated"] = json!(true),
-        Access::Token | Access::KeyShares | Access::LoginOrToken | Access::ClusterMember => (),
+        Access::Token | Access::KeyShares | Access::Login | Access::OfEngine | Access::ClusterMember => (),
     }
     for operation in route.operations {
         match operation {

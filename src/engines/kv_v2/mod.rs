@@ -2,14 +2,21 @@
 
 mod metadata;
 
+use std::{collections::BTreeMap, sync::LazyLock};
+
+use schemars::JsonSchema;
+use serde::Deserialize;
 use serde_json::{Map, Value};
 
 use self::metadata::{Config, Location, Metadata};
 use crate::{
-    framework::{Description, Engine, EngineRequest, list_response, route, route::dispatch, to_json_bytes},
+    framework::{
+        Access, Description, Engine, EngineRequest, dispatch, list_response, reads, route, to_json_bytes,
+        writes,
+    },
     logical::{
         error::ApiError,
-        fields::{Fields, integer},
+        fields::{NoFields, Nullable, Seconds, Unparsed, integer},
         json,
         page::Page,
         path::segments,
@@ -29,44 +36,155 @@ const MAX_CUSTOM_VALUE_BYTES: usize = 512;
 /// The secrets engine KV version 2.
 pub struct KvV2;
 
-static DESCRIPTION: Description = Description {
+static DESCRIPTION: LazyLock<Description> = LazyLock::new(|| Description {
     name: "kv-v2",
     type_name: "kv",
     help: "Key/value store with versions. A write adds a version. Old versions can be read, deleted, undeleted and destroyed.",
-    routes: &[
-        route("config", &[Read], &[], read_config),
-        route("config", &[Update], CONFIG_FIELDS, write_config),
-        route("data/*", &[Read], &["version"], |request, txn| Key::new(request).read(txn)),
-        route("data/*", &[Update], VERSION_FIELDS, |request, txn| Key::new(request).put(txn)),
-        route("data/*", &[Patch], VERSION_FIELDS, |request, txn| Key::new(request).patch(txn)),
-        route("data/*", &[Delete], &[], |request, txn| Key::new(request).delete_latest(txn)),
-        route("delete/*", &[Update], &["versions"], |request, txn| {
-            Key::new(request).change_versions(Change::Delete, txn)
-        }),
-        route("undelete/*", &[Update], &["versions"], |request, txn| {
-            Key::new(request).change_versions(Change::Undelete, txn)
-        }),
-        route("destroy/*", &[Update], &["versions"], |request, txn| {
-            Key::new(request).change_versions(Change::Destroy, txn)
-        }),
-        route("metadata/*", &[Read], &[], |request, txn| Key::new(request).read_metadata(txn)),
-        route("metadata/*", &[List], &[], |request, txn| {
-            Key::new(request).list(&request.original.page()?, txn)
-        }),
-        route("metadata/*", &[Update], METADATA_FIELDS, |request, txn| {
-            Key::new(request).write_metadata(false, txn)
-        }),
-        route("metadata/*", &[Patch], METADATA_FIELDS, |request, txn| {
-            Key::new(request).write_metadata(true, txn)
-        }),
-        route("metadata/*", &[Delete], &[], |request, txn| Key::new(request).delete_all(txn)),
-        route("subkeys/*", &[Read], &["version", "depth"], |request, txn| Key::new(request).subkeys(txn)),
+    routes: vec![
+        route("config", &[Read], Access::Token, reads(read_config)),
+        route("config", &[Update], Access::Token, writes(write_config)),
+        route(
+            "data/*",
+            &[Read],
+            Access::Token,
+            reads(|request, fields, txn| Key::new(request).read(fields, txn)),
+        ),
+        route(
+            "data/*",
+            &[Update],
+            Access::Token,
+            writes(|request, fields, txn| Key::new(request).put(fields, txn)),
+        )
+        .exists(exists),
+        route(
+            "data/*",
+            &[Patch],
+            Access::Token,
+            writes(|request, fields, txn| Key::new(request).patch(fields, txn)),
+        ),
+        route(
+            "data/*",
+            &[Delete],
+            Access::Token,
+            writes(|request, NoFields, txn| Key::new(request).delete_latest(txn)),
+        ),
+        route(
+            "delete/*",
+            &[Update],
+            Access::Token,
+            writes(|request, fields, txn| Key::new(request).change_versions(Change::Delete, fields, txn)),
+        ),
+        route(
+            "undelete/*",
+            &[Update],
+            Access::Token,
+            writes(|request, fields, txn| Key::new(request).change_versions(Change::Undelete, fields, txn)),
+        ),
+        route(
+            "destroy/*",
+            &[Update],
+            Access::Token,
+            writes(|request, fields, txn| Key::new(request).change_versions(Change::Destroy, fields, txn)),
+        ),
+        route(
+            "metadata/*",
+            &[Read],
+            Access::Token,
+            reads(|request, NoFields, txn| Key::new(request).read_metadata(txn)),
+        ),
+        route(
+            "metadata/*",
+            &[List],
+            Access::Token,
+            reads(|request, NoFields, txn| Key::new(request).list(&request.original.page()?, txn)),
+        ),
+        route(
+            "metadata/*",
+            &[Update],
+            Access::Token,
+            writes(|request, fields, txn| Key::new(request).write_metadata(false, fields, txn)),
+        )
+        .exists(exists),
+        route(
+            "metadata/*",
+            &[Patch],
+            Access::Token,
+            writes(|request, fields, txn| Key::new(request).write_metadata(true, fields, txn)),
+        ),
+        route(
+            "metadata/*",
+            &[Delete],
+            Access::Token,
+            writes(|request, NoFields, txn| Key::new(request).delete_all(txn)),
+        ),
+        route(
+            "subkeys/*",
+            &[Read],
+            Access::Token,
+            reads(|request, fields, txn| Key::new(request).subkeys(fields, txn)),
+        ),
     ],
-};
-const CONFIG_FIELDS: &[&str] = &["max_versions", "cas_required", "delete_version_after"];
-const METADATA_FIELDS: &[&str] =
-    &["max_versions", "cas_required", "delete_version_after", "custom_metadata", "current_version"];
-const VERSION_FIELDS: &[&str] = &["data", "options", "version"];
+});
+
+#[derive(Deserialize, JsonSchema)]
+struct ConfigFields {
+    /// Number of versions that are kept of each key. 0 means 10.
+    max_versions: Option<u64>,
+    /// If true, every write needs the option cas.
+    cas_required: Option<bool>,
+    /// Time after which a version is deleted. 0 is never.
+    delete_version_after: Option<Seconds>,
+}
+
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(default)]
+struct MetadataFields {
+    /// Number of versions that are kept. 0 is the setting of the mount.
+    max_versions: Nullable<u64>,
+    /// If true, every write needs the option cas.
+    cas_required: Nullable<bool>,
+    /// Time after which a version is deleted. 0 is the setting of the mount.
+    delete_version_after: Nullable<Seconds>,
+    /// Names and values that describe the secret. They are not versioned.
+    custom_metadata: Nullable<BTreeMap<String, Option<String>>>,
+    /// For a new key: its first write gets the version number after this one.
+    current_version: u64,
+}
+
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(default)]
+struct WriteFields {
+    /// The names and values of the secret.
+    #[schemars(extend("type" = "object"))]
+    data: Unparsed,
+    /// With the option cas, the write succeeds only if that is the current version. 0 is a new key.
+    #[schemars(extend("type" = "object"))]
+    options: Unparsed,
+    /// Has no effect on a write.
+    #[serde(rename = "version")]
+    _version: Unparsed,
+}
+
+#[derive(Clone, Copy, Default, Deserialize, JsonSchema)]
+#[serde(default)]
+struct ReadFields {
+    /// Number of the version. 0 is the latest one.
+    version: i64,
+}
+
+#[derive(Clone, Copy, Default, Deserialize, JsonSchema)]
+#[serde(default)]
+struct DepthField {
+    /// Number of levels to show. 0 is no limit.
+    depth: u64,
+}
+
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(default)]
+struct VersionsField {
+    /// Numbers of the versions.
+    versions: Vec<u64>,
+}
 
 impl Engine for KvV2 {
     fn description(&self) -> &'static Description {
@@ -78,7 +196,7 @@ impl Engine for KvV2 {
         let is_list = request.operation() == List;
         let is_config = request.path == if is_list { "config/" } else { "config" };
         if is_config || (is_list && area == "metadata") {
-            return dispatch(DESCRIPTION.routes, request, txn);
+            return dispatch(&DESCRIPTION.routes, request, txn);
         }
         if !AREAS.contains(&area) || is_list || request.path == area {
             return Ok(wrong_path(request));
@@ -89,17 +207,13 @@ impl Engine for KvV2 {
                 _ => ApiError::NotFound,
             });
         }
-        dispatch(DESCRIPTION.routes, request, txn)
-    }
-
-    fn exists(&self, request: &EngineRequest<'_>, txn: &mut Transaction) -> Result<Option<bool>, ApiError> {
-        match request.path.split_once('/') {
-            Some(("data" | "metadata", key)) if !key.is_empty() => {
-                let key: Vec<&str> = segments(key).collect();
-                Ok(Some(Metadata::load(Location::of(request.mount), &key, txn)?.is_some()))
+        dispatch(&DESCRIPTION.routes, request, txn).map_err(|error| match error {
+            // Vault's words for an invalid version.
+            ApiError::Invalid(text) if request.operation() == Read => {
+                ApiError::Invalid(format!("Field validation failed: {text}"))
             }
-            _ => Ok(None),
-        }
+            other => other,
+        })
     }
 
     fn change_version(&self, _mount: &mut MountEntry, version: &str, _now_ms: u64) -> Result<(), ApiError> {
@@ -135,7 +249,15 @@ fn wrong_path(request: &EngineRequest<'_>) -> ResponseBody {
     ResponseBody::NotFound(Logical { warnings: vec![warning], ..Logical::default() })
 }
 
-fn read_config(request: &EngineRequest<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn exists(request: &EngineRequest<'_>, txn: &mut Transaction) -> Result<bool, ApiError> {
+    Ok(Key::new(request).metadata(txn)?.is_some())
+}
+
+fn read_config(
+    request: &EngineRequest<'_>,
+    _: NoFields,
+    txn: &mut Transaction,
+) -> Result<ResponseBody, ApiError> {
     let config = Config::load(Location::of(request.mount).records, txn)?;
     Ok(ResponseBody::data(Map::from_iter([
         ("cas_required".to_owned(), config.cas_required.into()),
@@ -144,15 +266,16 @@ fn read_config(request: &EngineRequest<'_>, txn: &mut Transaction) -> Result<Res
     ])))
 }
 
-fn write_config(request: &EngineRequest<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn write_config(
+    request: &EngineRequest<'_>,
+    fields: ConfigFields,
+    txn: &mut Transaction,
+) -> Result<ResponseBody, ApiError> {
     let records = Location::of(request.mount).records;
     let mut config = Config::load(records, txn)?;
-    let fields = request.fields();
-    if fields.value("max_versions").is_some() {
-        config.max_versions = fields.count("max_versions")?;
-    }
-    config.cas_required = fields.flag("cas_required")?.unwrap_or(config.cas_required);
-    if let Some(seconds) = fields.duration_s("delete_version_after")? {
+    config.max_versions = fields.max_versions.unwrap_or(config.max_versions);
+    config.cas_required = fields.cas_required.unwrap_or(config.cas_required);
+    if let Some(Seconds(seconds)) = fields.delete_version_after {
         config.delete_version_after_s = seconds.max(-1);
     }
     config.store(records, txn)?;
@@ -223,8 +346,11 @@ impl<'a> Key<'a> {
         Ok(Version::Readable(version_json, bytes))
     }
 
-    fn read(&self, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
-        let number = self.version_field()?;
+    fn read(
+        &self,
+        ReadFields { version: number }: ReadFields,
+        txn: &mut Transaction,
+    ) -> Result<ResponseBody, ApiError> {
         let meta = self.metadata(txn)?.ok_or(ApiError::NotFound)?;
         let (metadata, bytes) = match self.version(&meta, number, txn)? {
             Version::Readable(metadata, bytes) => (metadata, bytes),
@@ -246,9 +372,11 @@ impl<'a> Key<'a> {
         }))
     }
 
-    fn subkeys(&self, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
-        let number = self.version_field()?;
-        let depth = Fields(self.data).count("depth")?;
+    fn subkeys(
+        &self,
+        (ReadFields { version: number }, DepthField { depth }): (ReadFields, DepthField),
+        txn: &mut Transaction,
+    ) -> Result<ResponseBody, ApiError> {
         let meta = self.metadata(txn)?.ok_or(ApiError::NotFound)?;
         let (metadata, subkeys) = match self.version(&meta, number, txn)? {
             Version::Readable(metadata, bytes) => (metadata, Some(without_leaves(parse(&bytes)?, depth))),
@@ -261,16 +389,8 @@ impl<'a> Key<'a> {
         Ok(if is_missing { ResponseBody::NotFound(logical) } else { ResponseBody::Logical(logical) })
     }
 
-    fn version_field(&self) -> Result<i64, ApiError> {
-        let number = Fields(self.data).integer("version").map_err(|error| match error {
-            ApiError::Invalid(text) => ApiError::Invalid(format!("Field validation failed: {text}")),
-            other => other,
-        })?;
-        Ok(number.unwrap_or(0))
-    }
-
-    fn put(&self, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
-        let data = match self.data.get("data") {
+    fn put(&self, fields: WriteFields, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+        let data = match fields.data.get(self.data) {
             Some(data @ (Value::Object(_) | Value::Null)) => data,
             Some(_) => {
                 return Err(ApiError::invalid("error converting input for field \"data\": expected map"));
@@ -279,16 +399,16 @@ impl<'a> Key<'a> {
         };
         let config = Config::load(self.location.records, txn)?;
         let meta = self.metadata(txn)?;
-        self.check_and_set(&config, meta.as_ref())?;
+        self.check_and_set(&fields, &config, meta.as_ref())?;
         let meta = meta.unwrap_or_else(|| Metadata::new(txn.now_ms()));
         self.write_version(meta, &config, data, txn)
     }
 
-    fn patch(&self, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
-        let patch = Fields(self.data).object("data")?.ok_or_else(|| ApiError::invalid("no data provided"))?;
+    fn patch(&self, fields: WriteFields, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+        let patch = fields.data.object(self.data)?.ok_or_else(|| ApiError::invalid("no data provided"))?;
         let config = Config::load(self.location.records, txn)?;
         let meta = self.metadata(txn)?.ok_or(ApiError::NotFound)?;
-        self.check_and_set(&config, Some(&meta))?;
+        self.check_and_set(&fields, &config, Some(&meta))?;
         let mut data = match self.version(&meta, 0, txn)? {
             Version::Readable(_, bytes) => parse(&bytes)?,
             Version::Unreadable(metadata) => {
@@ -315,8 +435,13 @@ impl<'a> Key<'a> {
         Ok(ResponseBody::data(meta.version_json(number, version)))
     }
 
-    fn check_and_set(&self, config: &Config, meta: Option<&Metadata>) -> Result<(), ApiError> {
-        let options = Fields(self.data).object("options")?;
+    fn check_and_set(
+        &self,
+        fields: &WriteFields,
+        config: &Config,
+        meta: Option<&Metadata>,
+    ) -> Result<(), ApiError> {
+        let options = fields.options.object(self.data)?;
         let Some(cas) = options.and_then(|options| options.get("cas")) else {
             if config.cas_required || meta.is_some_and(|meta| meta.cas_required) {
                 return Err(ApiError::invalid("check-and-set parameter required for this call"));
@@ -353,24 +478,21 @@ impl<'a> Key<'a> {
         Ok(ResponseBody::NoContent)
     }
 
-    fn change_versions(&self, change: Change, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+    fn change_versions(
+        &self,
+        change: Change,
+        fields: VersionsField,
+        txn: &mut Transaction,
+    ) -> Result<ResponseBody, ApiError> {
         if matches!(change, Change::Delete | Change::Destroy) {
             txn.mark_delete();
         }
-        let texts = Fields(self.data).texts("versions")?.unwrap_or_default();
-        if texts.is_empty() {
+        if fields.versions.is_empty() {
             return Err(ApiError::invalid(match change {
                 Change::Destroy => "no version number provided",
                 Change::Delete | Change::Undelete => "No version number provided",
             }));
         }
-        let numbers = texts
-            .iter()
-            .map(|text| text.trim().parse::<u64>().ok())
-            .collect::<Option<Vec<u64>>>()
-            .ok_or_else(|| {
-                ApiError::invalid("error converting input for field \"versions\": expected list of integers")
-            })?;
         let Some(mut meta) = self.metadata(txn)? else {
             return Ok(ResponseBody::NoContent);
         };
@@ -380,7 +502,7 @@ impl<'a> Key<'a> {
             Change::Undelete => meta.deletion_ms(&Config::load(self.location.records, txn)?, now_ms),
             Change::Delete | Change::Destroy => now_ms,
         };
-        for number in numbers {
+        for number in fields.versions {
             let Some(version) = meta.version_mut(number).filter(|version| !version.destroyed) else {
                 continue;
             };
@@ -403,8 +525,12 @@ impl<'a> Key<'a> {
     }
 
     /// Changes the metadata. A patch needs a key that exists.
-    fn write_metadata(&self, patch: bool, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
-        let fields = Fields(self.data);
+    fn write_metadata(
+        &self,
+        patch: bool,
+        fields: MetadataFields,
+        txn: &mut Transaction,
+    ) -> Result<ResponseBody, ApiError> {
         let found = self.metadata(txn)?;
         let mut meta = match found {
             Some(meta) => meta,
@@ -412,34 +538,37 @@ impl<'a> Key<'a> {
             None => Metadata::new(txn.now_ms()),
         };
         // As in Vault, `null` resets a field, but `delete_version_after` only in a patch.
-        let cleared = |name: &str| self.data.get(name).is_some_and(Value::is_null);
-        if fields.value("max_versions").is_some() || cleared("max_versions") {
-            meta.max_versions = fields.count("max_versions")?;
-        }
-        if let Some(required) = fields.flag("cas_required")?.or(cleared("cas_required").then_some(false)) {
-            meta.cas_required = required;
-        }
-        let after = fields.duration_s("delete_version_after")?;
-        if let Some(seconds) = after.or((patch && cleared("delete_version_after")).then_some(0)) {
+        meta.max_versions = fields.max_versions.change().unwrap_or(meta.max_versions);
+        meta.cas_required = fields.cas_required.change().unwrap_or(meta.cas_required);
+        if (patch || fields.delete_version_after != Nullable::Null)
+            && let Some(Seconds(seconds)) = fields.delete_version_after.change()
+        {
             meta.delete_version_after_s = seconds.max(-1);
         }
-        if cleared("custom_metadata") {
-            meta.custom = None;
-        } else if patch {
-            self.patch_custom(&mut meta)?;
-        } else if let Some(custom) = fields.text_map("custom_metadata")? {
-            meta.custom = Some(custom);
+        match fields.custom_metadata {
+            Nullable::Absent => {}
+            Nullable::Null => meta.custom = None,
+            Nullable::Value(changes) => {
+                let mut custom = meta.custom.take().filter(|_| patch).unwrap_or_default();
+                for (name, value) in changes {
+                    match value {
+                        None if patch => custom.remove(&name),
+                        value => custom.insert(name, value.unwrap_or_default()),
+                    };
+                }
+                meta.custom = Some(custom);
+            }
         }
         // Not in Vault: the next write of a new key gets the version number after this one. So
         // `migrate vault` copies a key whose first versions are gone, and keeps the numbers.
         if meta.current_version == 0 {
-            meta.current_version = fields.count("current_version")?.min(u32::MAX.into());
+            meta.current_version = fields.current_version.min(u32::MAX.into());
         }
         check_custom(&meta)?;
         meta.updated_ms = txn.now_ms();
         meta.store(self.location.records, &self.segments, txn)?;
         let mut warnings = Vec::new();
-        if fields.flag("cas_required")? == Some(false)
+        if fields.cas_required == Nullable::Value(false)
             && Config::load(self.location.records, txn)?.cas_required
         {
             warnings.push(
@@ -448,18 +577,6 @@ impl<'a> Key<'a> {
             );
         }
         Ok(ResponseBody::NoContent.with_warnings(warnings))
-    }
-
-    fn patch_custom(&self, meta: &mut Metadata) -> Result<(), ApiError> {
-        let Some(changes) = Fields(self.data).object("custom_metadata")? else { return Ok(()) };
-        let mut custom = meta.custom.take().unwrap_or_default();
-        custom.retain(|name, _| changes.get(name).is_none_or(|change| !change.is_null()));
-        let kept = changes.iter().filter(|(_, value)| !value.is_null());
-        let kept: Map<String, Value> = kept.map(|(name, value)| (name.clone(), value.clone())).collect();
-        let wrapped = Map::from_iter([("custom_metadata".to_owned(), Value::Object(kept))]);
-        custom.extend(Fields(&wrapped).text_map("custom_metadata")?.unwrap_or_default());
-        meta.custom = Some(custom);
-        Ok(())
     }
 
     fn delete_all(&self, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {

@@ -9,6 +9,7 @@ use crate::{
         pipeline::{
             authorization::{Audited, Caller},
             canonical,
+            engine_requests::engine_access,
             route::{Access, Action, FieldType, Route, route},
             routes,
         },
@@ -96,11 +97,13 @@ pub(crate) fn check_policies<'a>(
     acl: &'a Acl,
     capability: Capability,
     path: &RequestPath,
+    mounts: &MountTable,
     data: &Map<String, Value>,
     wrap_ttl_s: Option<u64>,
 ) -> PolicyCheck<'a> {
     let operation = capability.operation();
     let route = routes::find(path, operation);
+    let access = if route.is_mounted() { engine_access(mounts, path, operation) } else { route.access };
     // On all other paths a write is an update, even if it creates something.
     let has_create = route.is_mounted() || path.as_str().starts_with(token::ROLES);
     let creates = capability == Capability::Create && has_create;
@@ -110,11 +113,11 @@ pub(crate) fn check_policies<'a>(
             if decision.sudo { decision.text() } else { "no rule grants sudo on the path".to_owned() };
         return PolicyCheck { allowed: decision.sudo, reason, decision };
     }
-    if matches!(route.access, Access::Public | Access::OptionalToken) {
+    if matches!(access, Access::Public | Access::OptionalToken) {
         let reason = "the path needs no policy".to_owned();
         return PolicyCheck { allowed: true, reason, decision };
     }
-    if decision.allowed() && route.access == Access::Sudo && !decision.sudo {
+    if decision.allowed() && access == Access::Sudo && !decision.sudo {
         let reason = "the path also needs sudo, which the rule does not grant".to_owned();
         return PolicyCheck { allowed: false, reason, decision };
     }
@@ -227,7 +230,7 @@ impl Core {
         let mounts = self.mounts.table(&unsealed.barrier, txn)?;
         let path = canonical_request_path(&path, capability.operation(), &mounts)?;
         let PolicyCheck { allowed, reason, decision } =
-            check_policies(&acl, capability, &path, parameters, wrap_ttl_s);
+            check_policies(&acl, capability, &path, &mounts, parameters, wrap_ttl_s);
         let sources: Vec<Value> =
             decision.sources.iter().map(|(policy, line)| json!({ "line": line, "policy": policy })).collect();
         let data = json!({

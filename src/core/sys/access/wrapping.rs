@@ -164,7 +164,7 @@ pub(in crate::core) fn unwraps_own_token(request: &Request) -> bool {
 fn may_wrap(call: &UncheckedCall<'_>, audited: &Audited, txn: &mut Transaction) -> Result<bool, ApiError> {
     let UncheckedCall { core, request, route, unsealed, .. } = *call;
     let has_used_token = matches!(audited.caller(), Caller::Holder(_)) && route.counts_use();
-    if has_used_token || route.access == Access::LoginOrToken {
+    if has_used_token || audited.is_login() {
         return Ok(true);
     }
     // The other routes do not count a use of the token. So a use-limited token is refused, because

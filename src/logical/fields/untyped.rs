@@ -6,7 +6,8 @@ use std::collections::BTreeMap;
 
 use serde_json::{Map, Value};
 
-use super::{error::ApiError, time::parse_duration_s};
+use super::{integer, parse_bool};
+use crate::logical::{error::ApiError, time::parse_duration_s};
 
 /// Maximum number of items of a list that is sent as one string. Vault has this limit for arrays.
 const MAX_SPLIT_ITEMS: usize = 10_000;
@@ -168,17 +169,6 @@ fn scalar_text(value: &Value) -> Option<String> {
     }
 }
 
-/// Converts a number, boolean or string to an integer. An empty string is 0.
-pub fn integer(value: &Value) -> Option<i64> {
-    match value {
-        Value::Number(number) => number.as_i64(),
-        Value::String(text) if text.is_empty() => Some(0),
-        Value::String(text) => text.trim().parse().ok(),
-        Value::Bool(flag) => Some(i64::from(*flag)),
-        _ => None,
-    }
-}
-
 fn flag(value: &Value) -> Option<bool> {
     match value {
         Value::Bool(flag) => Some(*flag),
@@ -190,68 +180,5 @@ fn flag(value: &Value) -> Option<bool> {
         },
         Value::String(text) => parse_bool(text),
         _ => None,
-    }
-}
-
-/// Parses a boolean in any spelling that Go accepts. An empty string is false.
-pub fn parse_bool(text: &str) -> Option<bool> {
-    match text {
-        "1" | "t" | "T" | "true" | "TRUE" | "True" => Some(true),
-        "0" | "f" | "F" | "false" | "FALSE" | "False" | "" => Some(false),
-        _ => None,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::logical::response::text_to_map;
-
-    #[test]
-    fn types_are_converted() {
-        let map = text_to_map(
-            r#"{"n":"7","b":"true","l":"1","ls":"a, b","m":{"a":1},"t":5,"d":"1m","z":null,"x":[2," 3 "]}"#,
-        )
-        .unwrap();
-        let fields = Fields(&map);
-        assert_eq!(fields.integer("n"), Ok(Some(7)));
-        assert_eq!(fields.flag("b"), Ok(Some(true)));
-        assert_eq!(fields.texts("l").unwrap().unwrap(), ["1"]);
-        assert_eq!(fields.texts("ls").unwrap().unwrap(), ["a", "b"]);
-        assert_eq!(fields.texts("x").unwrap().unwrap(), ["2", "3"]);
-        assert_eq!(fields.text_map("m").unwrap().unwrap()["a"], "1");
-        for (pairs, expected) in [
-            (r#"{"a":1}"#, vec![("a", "1")]),
-            (r#""a=b,c=d""#, vec![("a", "b,c=d")]),
-            (r#"["a=b","c="]"#, vec![("a", "b"), ("c", "")]),
-            (r#""""#, vec![]),
-        ] {
-            let map = text_to_map(&format!("{{\"p\":{pairs}}}")).unwrap();
-            let found = Fields(&map).pairs("p").unwrap().unwrap();
-            assert_eq!(found.iter().map(|(k, v)| (&**k, &**v)).collect::<Vec<_>>(), expected);
-        }
-        assert!(fields.pairs("b").is_err(), "no pair");
-        assert_eq!(fields.text("t").unwrap().unwrap(), "5");
-        assert!(fields.flag("t").is_err(), "only 0 and 1 are bools");
-        assert_eq!(fields.duration_s("d"), Ok(Some(60)));
-        assert_eq!(fields.text("z"), Ok(None));
-        assert_eq!(fields.count("absent"), Ok(0));
-    }
-
-    #[test]
-    fn errors_name_the_field_but_not_the_value() {
-        let map = text_to_map(r#"{"max_versions":"hunter2"}"#).unwrap();
-        let error = Fields(&map).integer("max_versions").unwrap_err().to_string();
-        assert!(error.contains("max_versions") && !error.contains("hunter2"), "{error}");
-    }
-
-    #[test]
-    fn a_string_is_split_into_a_limited_number_of_items() {
-        let items = |count: usize| {
-            let map = Map::from_iter([("paths".to_owned(), vec!["a"; count].join(",").into())]);
-            Fields(&map).texts("paths").map(|texts| texts.unwrap().len())
-        };
-        assert_eq!(items(MAX_SPLIT_ITEMS), Ok(MAX_SPLIT_ITEMS));
-        assert!(items(MAX_SPLIT_ITEMS + 1).unwrap_err().to_string().contains("at most 10000 items"));
     }
 }

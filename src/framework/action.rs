@@ -1,0 +1,104 @@
+//! The handlers of secrets engines and auth methods, and how a request reaches them.
+
+use super::{
+    EngineRequest,
+    route::{self, Handler, Route},
+};
+use crate::{
+    logical::{error::ApiError, fields::RequestFields, response::ResponseBody},
+    state::{preparation::Preparation, transaction::Transaction},
+};
+
+/// An endpoint of a secrets engine or auth method.
+pub type EngineRoute = Route<EngineAction>;
+
+/// A function that parses the fields of a request, and does one step of its work.
+type Step<T> = &'static (dyn Fn(&EngineRequest<'_>, &mut Transaction) -> Result<T, ApiError> + Sync);
+
+/// A function that says whether the object in the path of a request exists.
+pub type Exists = fn(&EngineRequest<'_>, &mut Transaction) -> Result<bool, ApiError>;
+
+/// The functions of an [`EngineRoute`].
+#[derive(Clone, Copy)]
+pub struct EngineAction {
+    /// Whether requests go to the leader at once.
+    pub writes: bool,
+    run: Step<ResponseBody>,
+    prepare: Option<Step<Preparation>>,
+    exists: Option<Exists>,
+}
+
+/// Declares a handler that runs on every unsealed node, without a lock and without a log entry.
+///
+/// It sees every write that was acknowledged before. If it writes nevertheless, that run is
+/// discarded, and the request runs again on the leader.
+pub fn reads<F: RequestFields>(
+    handler: impl Fn(&EngineRequest<'_>, F, &mut Transaction) -> Result<ResponseBody, ApiError> + Sync + 'static,
+) -> Handler<EngineAction> {
+    Handler::new::<F>(EngineAction { writes: false, run: step(handler), prepare: None, exists: None })
+}
+
+/// Declares a handler that runs on the leader. Its writes take effect together, and at most once.
+pub fn writes<F: RequestFields>(
+    handler: impl Fn(&EngineRequest<'_>, F, &mut Transaction) -> Result<ResponseBody, ApiError> + Sync + 'static,
+) -> Handler<EngineAction> {
+    Handler::new::<F>(EngineAction { writes: true, run: step(handler), prepare: None, exists: None })
+}
+
+fn step<F: RequestFields, T>(
+    function: impl Fn(&EngineRequest<'_>, F, &mut Transaction) -> Result<T, ApiError> + Sync + 'static,
+) -> Step<T> {
+    Box::leak(Box::new(move |request: &EngineRequest<'_>, txn: &mut Transaction| {
+        function(request, request.original.fields()?, txn)
+    }))
+}
+
+impl EngineRoute {
+    /// Adds slow work before the transaction, such as a question to another server.
+    ///
+    /// The handler gets the result from [`Transaction::prepared`]. Only the leader does such work.
+    pub fn prepare<F: RequestFields>(
+        mut self,
+        prepare: impl Fn(&EngineRequest<'_>, F, &mut Transaction) -> Result<Preparation, ApiError>
+        + Sync
+        + 'static,
+    ) -> Self {
+        self.action.prepare = Some(step(prepare));
+        self
+    }
+
+    /// Adds a check whether the object in the path exists. It runs before the policy check.
+    ///
+    /// If the object does not exist, a POST needs the capability `create` instead of `update`.
+    pub fn exists(mut self, exists: Exists) -> Self {
+        self.action.exists = Some(exists);
+        self
+    }
+
+    /// Whether a request creates its object. False for a route without [`exists`](Self::exists).
+    ///
+    /// # Errors
+    /// When the state cannot be read.
+    pub fn creates(&self, request: &EngineRequest<'_>, txn: &mut Transaction) -> Result<bool, ApiError> {
+        let Some(exists) = self.action.exists else { return Ok(false) };
+        Ok(!exists(&EngineRequest { route: self.path, ..*request }, txn)?)
+    }
+}
+
+/// Finds the route of a request and calls its handler.
+///
+/// # Errors
+/// If there is no such route, and the errors of its handler.
+pub fn dispatch(
+    routes: &[EngineRoute],
+    request: &EngineRequest<'_>,
+    txn: &mut Transaction,
+) -> Result<ResponseBody, ApiError> {
+    let route = route::find(routes, request.path, request.operation())?;
+    let request = EngineRequest { route: route.path, ..*request };
+    if let Some(prepare) = route.action.prepare.filter(|_| !txn.is_prepared()) {
+        return Err(txn.prepare(|txn| prepare(&request, txn)));
+    }
+    let body = (route.action.run)(&request, txn)?;
+    Ok(route.add_field_warnings(body, request.original, request.path))
+}
