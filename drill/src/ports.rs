@@ -28,7 +28,10 @@ pub fn free() -> Result<SocketAddr> {
     let mut given = GIVEN.lock().unwrap_or_else(PoisonError::into_inner);
     let given = given.get_or_insert_default();
     let slot = std::env::var("NEXTEST_TEST_GLOBAL_SLOT").ok().and_then(|slot| slot.parse::<u16>().ok());
-    let first = FIRST + slot.unwrap_or(0) % SLOTS * COUNT;
+    // `cargo test` runs all tests in one process, which continues in the next range when half of
+    // one is used.
+    let used_slots = u16::try_from(given.len()).expect("ports have 16 bits") / (COUNT / 2);
+    let first = FIRST + (slot.unwrap_or(0) + used_slots) % SLOTS * COUNT;
     for _ in 0..TRIES {
         let mut random = [0; 2];
         getrandom::fill(&mut random).expect("the system's generator works");
@@ -50,8 +53,11 @@ pub fn free() -> Result<SocketAddr> {
 pub fn free_row(count: u16, step: u16) -> Result<SocketAddr> {
     for _ in 0..TRIES {
         let first = free()?;
-        let all = (0..count * step).map(|above| loopback(first.port() + above));
-        if all.into_iter().all(|address| TcpListener::bind(address).is_ok()) {
+        let others = (1..count * step).map(|above| first.port() + above);
+        let mut given = GIVEN.lock().unwrap_or_else(PoisonError::into_inner);
+        let given = given.get_or_insert_default();
+        if others.clone().all(|port| !given.contains(&port) && TcpListener::bind(loopback(port)).is_ok()) {
+            given.extend(others);
             return Ok(first);
         }
     }
@@ -70,7 +76,7 @@ mod tests {
     #[test]
     fn ports_are_unique_and_not_ephemeral() {
         let mut seen = HashSet::new();
-        for _ in 0..200 {
+        for _ in 0..2 * COUNT {
             let port = free().unwrap().port();
             assert!(port < 32_768);
             assert!(seen.insert(port));
