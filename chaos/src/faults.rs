@@ -405,10 +405,14 @@ mod tests {
     use super::*;
 
     /// Runs a Python program with the faults. Returns whether it succeeded, and its output.
-    fn shell(faults: &Faults, line: &str) -> (bool, String) {
-        let output = Command::new("python3").args(["-c", line]).envs(faults.env()).output().expect("python3");
+    /// Skips the test without Python.
+    fn shell(faults: &Faults, line: &str) -> Option<(bool, String)> {
+        let Ok(output) = Command::new("python3").args(["-c", line]).envs(faults.env()).output() else {
+            crate::skip("python3 is not installed (apt-get install python3)");
+            return None;
+        };
         let said = [output.stdout, output.stderr].concat();
-        (output.status.success(), String::from_utf8_lossy(&said).into_owned())
+        Some((output.status.success(), String::from_utf8_lossy(&said).into_owned()))
     }
 
     fn faults() -> (tempfile::TempDir, Faults) {
@@ -428,7 +432,7 @@ mod tests {
             "import os\nfd = os.open('{}', os.O_CREAT | os.O_WRONLY)\nfor n in range(4):\n  try: os.write(fd, b'x%d' % n)\n  except OSError as e: print(e)",
             file.display()
         );
-        let (good, said) = shell(&faults, &line);
+        let Some((good, said)) = shell(&faults, &line) else { return };
         assert!(good && said.contains("No space left"), "{said}");
         assert_eq!(fs::read(&file).expect("written"), b"x0x2x3");
         assert_eq!((faults.fault_count(0).expect("read"), faults.match_count(0).expect("read")), (1, 4));
@@ -439,10 +443,12 @@ mod tests {
         let (_directory, faults) = faults();
         faults.set_ahead(Clock::Realtime, -3_600_000).expect("step");
         faults.set_ahead(Clock::Boottime, 60_000).expect("step");
-        let (good, said) = shell(
+        let Some((good, said)) = shell(
             &faults,
             "import time\nprint(time.time(), time.clock_gettime(time.CLOCK_BOOTTIME) - time.monotonic())",
-        );
+        ) else {
+            return;
+        };
         assert!(good, "{said}");
         let numbers: Vec<f64> = said.split_whitespace().filter_map(|n| n.parse().ok()).collect();
         let now = std::time::UNIX_EPOCH.elapsed().expect("after 1970").as_secs_f64();

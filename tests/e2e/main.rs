@@ -1,6 +1,7 @@
 //! End-to-end tests: real clusters of real processes. Each folder has one subject.
 //!
-//! Run one module with `cargo test --test e2e restore::`, everything with `tests/run`.
+//! Run one module with `cargo test --test e2e restore::`, all with `tests/run --all`.
+//! `CONTRIBUTING.md` explains which tests have `#[ignore]`.
 
 #![allow(clippy::unwrap_used, clippy::print_stdout)] // a panic is the report, and skipped tests say so
 

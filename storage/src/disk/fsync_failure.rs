@@ -90,8 +90,7 @@ mod tests {
         File::open(&path).and_then(|file| file.sync_all()).expect("sync");
         recover(data.path(), &lock).expect("no mark");
         if is_cached(&path) != Some(true) {
-            eprintln!("skipped: the page cache cannot be inspected for {}", data.path().display());
-            return;
+            return keystead_chaos::skip("fincore of util-linux is missing, or does not see the page cache");
         }
         mark(data.path());
         recover(data.path(), &lock).expect("a good disk");

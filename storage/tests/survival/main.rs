@@ -35,16 +35,17 @@ fn a_process_with_a_role() {
 }
 
 #[test]
+#[ignore = "tests/run --all: takes long"]
 fn a_disk_fault_at_any_point_loses_nothing() {
-    if let Some(text) = variable("SURVIVAL_PLAN") {
-        eprintln!("the fault had an effect: {}", Plan::parse(&text).run().expect("survives"));
-        return;
-    }
     assert_eq!(faults(LogEngineName::Segments), UNTOUCHED, "these faults had no effect");
 }
 
 #[test]
 fn a_disk_fault_loses_nothing_on_sled() {
+    if let Some(text) = variable("SURVIVAL_PLAN") {
+        eprintln!("the fault had an effect: {}", Plan::parse(&text).run().expect("survives"));
+        return;
+    }
     assert_eq!(faults(LogEngineName::Sled), UNTOUCHED_ON_SLED, "these faults had no effect");
 }
 
@@ -107,17 +108,17 @@ fn hang(engine: LogEngineName) {
 
 #[test]
 fn a_power_failure_at_any_point_loses_nothing() {
-    let (runs, images) = if long() { (20, 250) } else { (2, 150) };
-    power_failures(LogEngineName::Segments, runs, images);
+    power_failures(LogEngineName::Segments);
 }
 
 #[test]
 fn a_power_failure_loses_nothing_on_sled() {
-    let (runs, images) = if long() { (20, 250) } else { (2, 150) };
-    power_failures(LogEngineName::Sled, runs, images);
+    power_failures(LogEngineName::Sled);
 }
 
-fn power_failures(engine: LogEngineName, runs: u64, images: usize) {
+fn power_failures(engine: LogEngineName) {
+    let all = variable("KEYSTEAD_TESTS_ALL").is_some();
+    let (runs, images) = if long() { (20, 250) } else { (if all { 2 } else { 1 }, 150) };
     let seed = variable("SURVIVAL_SEED").map(|seed| seed.parse().expect("a number"));
     let seeds = seed.map_or(1..=runs, |seed| seed..=seed);
     let first = *seeds.start();

@@ -9,7 +9,7 @@ use futures_util::future::join_all;
 use keystead_chaos::{Client, Cluster};
 use serde_json::{Value, json};
 
-use crate::common::ready_cluster;
+use crate::common::{ready_cluster, test_size};
 
 const CLIENTS: usize = 32;
 /// Passwords are checked one after the other, which takes long on a busy machine.
@@ -122,7 +122,7 @@ async fn beside(traffic: &[(Client, &[&str])], work: impl Future<Output = ()>) {
 /// Sends each write from all clients at once, beside the traffic of an application.
 async fn send_all_writes(name: impl Fn(usize) -> String) {
     let cluster = ready_cluster().await;
-    let clients = clients(&cluster);
+    let clients = &clients(&cluster)[..test_size(12, CLIENTS, CLIENTS)];
     for method in ["approle", "userpass"] {
         succeed(&clients[0], &format!(r#"POST sys/auth/{method} {{"type":"{method}"}}"#)).await;
     }
@@ -133,10 +133,10 @@ async fn send_all_writes(name: impl Fn(usize) -> String) {
     beside(&traffic, async {
         for write in WRITES {
             let line = write.trim_start_matches("once ");
-            let lines: Vec<_> = (0..CLIENTS).map(|n| line.replace('@', &name(n))).collect();
+            let lines: Vec<_> = (0..clients.len()).map(|n| line.replace('@', &name(n))).collect();
             let results = join_all(clients.iter().zip(&lines).map(|(client, line)| send(client, line))).await;
             let failed: Vec<_> = results.iter().filter(|(status, _)| *status >= 300).collect();
-            let refusals = if same_object && write.starts_with("once ") { CLIENTS - 1 } else { 0 };
+            let refusals = if same_object && write.starts_with("once ") { clients.len() - 1 } else { 0 };
             assert_eq!(failed.len(), refusals, "{line}: {:?}", failed.first());
             assert!(failed.iter().all(|(_, text)| !text.contains("try again")), "{line}: {failed:?}");
         }

@@ -440,6 +440,7 @@ async fn a_restore_is_atomic_when_the_disk_fills_up() {
 }
 
 #[tokio::test]
+#[ignore = "tests/run --all: takes long"]
 async fn a_restore_is_atomic_when_nodes_are_killed() {
     let cluster = Box::pin(crate::common::three_nodes().configure(Faults::preload).ready()).await.unwrap();
     write_many(&cluster, 1).await;

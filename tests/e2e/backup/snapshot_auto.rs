@@ -145,10 +145,8 @@ async fn a_failed_scheduled_snapshot_is_reported_and_retried() {
 }
 
 #[tokio::test]
-#[ignore = "needs tests/.venv, which tests/run makes"]
 async fn scheduled_snapshots_go_to_an_s3_store() {
-    let python = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/.venv/bin/python");
-    assert!(python.exists(), "tests/run makes {}", python.display());
+    let Some(python) = crate::common::venv_program("python") else { return };
     let cluster = Box::pin(three_nodes().ready()).await.unwrap();
     let address = ports::free().unwrap();
     let mut command = Command::new(python);

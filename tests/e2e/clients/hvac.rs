@@ -3,15 +3,13 @@
 
 use std::{path::Path, process::Command, time::Duration};
 
-use crate::common::{long_tests, one_node, ready_cluster};
+use crate::common::{one_node, ready_cluster, test_size, venv_program};
 use keystead_chaos::Process;
 
 #[tokio::test]
-#[ignore = "needs tests/.venv, which tests/run makes"]
 async fn hvac_works_with_leader_and_standby() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let python = root.join("tests/.venv/bin/python");
-    assert!(python.exists(), "tests/run makes {}", python.display());
+    let Some(python) = venv_program("python") else { return };
     let cluster = ready_cluster().await;
     let leader = cluster.leader().await.unwrap();
     let standby = cluster.others(leader)[0];
@@ -44,13 +42,13 @@ const EXCLUDED: [(&str, &str); 5] = [
 ];
 
 #[tokio::test]
-#[ignore = "needs tests/.venv, which tests/run makes"]
+#[ignore = "tests/run --all: takes long"]
 async fn schemathesis_finds_no_difference_from_the_openapi_document() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let Some(schemathesis) = venv_program("schemathesis") else { return };
     let cluster = Box::pin(one_node().ready()).await.unwrap();
     let node = cluster.at(0);
-    let seconds = if long_tests() { 600 } else { 30 };
-    let mut command = Command::new(root.join("tests/.venv/bin/schemathesis"));
+    let seconds = test_size(30, 30, 600);
+    let mut command = Command::new(schemathesis);
     command.current_dir(cluster.directory()).env_clear().env("HOME", cluster.directory());
     command.args(["run", &format!("{}/v1/sys/internal/specs/openapi", node.url())]);
     command.args(["--url", &format!("{}/v1", node.url())]);
@@ -61,10 +59,8 @@ async fn schemathesis_finds_no_difference_from_the_openapi_document() {
     for (path, _) in EXCLUDED {
         command.args(["--exclude-path", path]);
     }
-    match long_tests() {
-        true => command.args(["--generation-database", "none"]),
-        false => command.arg("--generation-deterministic"),
-    };
+    let deterministic = "--generation-deterministic";
+    command.arg(test_size(deterministic, deterministic, "--generation-database=none"));
     let tests =
         Process::start("schemathesis", command, &cluster.directory().join("schemathesis.log")).unwrap();
     let status = tests.wait(Duration::from_secs(seconds + 60)).await.unwrap();

@@ -4,7 +4,7 @@
 //! The test executes the guide's commands for Vault's certificate and setup as printed. Then it
 //! sends the requests of MinIO's key server, KES.
 
-use crate::common::time_limit;
+use crate::common::{is_installed, time_limit};
 use std::{
     path::{Path, PathBuf},
     process::Command,
@@ -129,7 +129,7 @@ impl Terminal {
         let marked = self.command(Path::new("bash")).args(["-c", LOCKING]).output().unwrap();
         let starts = self.command(&vault).arg("version").output();
         if !marked.status.success() || !starts.is_ok_and(|done| done.status.success()) {
-            skip("the program cannot be allowed to lock memory here");
+            skip("the step with setcap in the MinIO guide needs root and CAP_IPC_LOCK");
             std::fs::remove_file(&vault).unwrap();
             std::os::unix::fs::symlink(crate::common::BINARY, &vault).unwrap();
         }
@@ -156,8 +156,7 @@ fn value_after(text: &str, label: &str) -> String {
 
 #[tokio::test]
 async fn the_published_minio_kes_guide_works_as_printed() {
-    if Command::new("openssl").arg("version").output().is_err() {
-        skip("openssl is not installed");
+    if !is_installed("openssl", "openssl") {
         return;
     }
     let terminal = Terminal::new();

@@ -1,5 +1,4 @@
-//! The command line uses proxies as HashiCorp's `vault` does. Where that program is installed, both
-//! are run.
+//! The command line uses proxies as HashiCorp's `vault` does.
 
 use std::{
     io::{BufRead, BufReader, Read as _, Write as _},
@@ -57,6 +56,16 @@ const CASES: &[Case] = &[
 
 #[test]
 fn proxies_are_used_as_by_vault() {
+    assert_cases(Path::new(common::BINARY));
+}
+
+#[test]
+#[ignore = "tests/run --all: needs HashiCorp Vault"]
+fn vault_uses_proxies_as_the_cases_say() {
+    assert_cases(&common::vault_program());
+}
+
+fn assert_cases(program: &Path) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = listener.local_addr().unwrap().to_string();
     let (report, requests) = mpsc::channel();
@@ -70,23 +79,19 @@ fn proxies_are_used_as_by_vault() {
     };
     // `vault` creates a cache directory there.
     let home = tempfile::tempdir().unwrap();
-    let vault = common::vault_program();
-    let programs = [Some(Path::new(common::BINARY)), vault.as_deref()];
-    for program in programs.into_iter().flatten() {
-        for (variables, expected) in CASES {
-            let output = Command::new(program)
-                .arg("status")
-                .env_clear()
-                .env("HOME", home.path())
-                .env("VAULT_MAX_RETRIES", "0")
-                .envs(variables.iter().map(|(name, value)| (name, fill(value))))
-                .output()
-                .unwrap();
-            let printed = String::from_utf8_lossy(&output.stderr);
-            assert!(!output.status.success(), "{}", program.display());
-            let received = requests.try_iter().next();
-            assert_eq!(received, expected.map(fill), "{} {variables:?}\n{printed}", program.display());
-        }
+    for (variables, expected) in CASES {
+        let output = Command::new(program)
+            .arg("status")
+            .env_clear()
+            .env("HOME", home.path())
+            .env("VAULT_MAX_RETRIES", "0")
+            .envs(variables.iter().map(|(name, value)| (name, fill(value))))
+            .output()
+            .unwrap();
+        let printed = String::from_utf8_lossy(&output.stderr);
+        assert!(!output.status.success(), "{}", program.display());
+        let received = requests.try_iter().next();
+        assert_eq!(received, expected.map(fill), "{} {variables:?}\n{printed}", program.display());
     }
 }
 

@@ -11,9 +11,9 @@ use keystead_chaos::{
 };
 use serde_json::json;
 
-/// Number of times the leader is killed. `tests/run --long` uses 100.
+/// Number of times the leader is killed.
 fn kills() -> usize {
-    if crate::common::long_tests() { 100 } else { 20 }
+    crate::common::test_size(6, 20, 100)
 }
 
 /// Kills the leader under load and returns the time until a survivor completes the next write.

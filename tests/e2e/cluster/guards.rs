@@ -1,6 +1,6 @@
 //! Each of these tests fails when the safety mechanism that it covers is switched off (see
-//! `keystead_storage::Safety`); `tests/run` checks that. The test for request deduplication is
-//! `a_write_runs_once_when_the_leader_dies_before_it_answers` in `failover.rs`.
+//! `keystead_storage::Safety`); `tests/run --all` checks that. The test for request deduplication
+//! is `a_write_runs_once_when_the_leader_dies_before_it_answers` in `failover.rs`.
 
 use std::{
     sync::{

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::common::{long_tests, one_node, ready_cluster, three_nodes, time_limit};
+use crate::common::{one_node, ready_cluster, test_size, three_nodes, time_limit};
 use keystead_chaos::{Cluster, Node, Output, Pki, wait};
 use serde_json::json;
 
@@ -45,7 +45,7 @@ async fn a_cluster_is_initialized_once() {
 #[tokio::test]
 async fn simultaneous_init_on_two_nodes_creates_one_vault() {
     let body = json!({ "secret_shares": 1, "secret_threshold": 1 });
-    for round in 0..if long_tests() { 20 } else { 6 } {
+    for round in 0..test_size(2, 6, 20) {
         let cluster = Box::pin(three_nodes().start()).await.unwrap();
         let asked = [round % 3, (round + 1) % 3];
         let (first, second) = tokio::join!(

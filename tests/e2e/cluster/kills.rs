@@ -12,9 +12,9 @@ use keystead_chaos::{
     wait,
 };
 
-/// Number of rounds. `tests/run --long` uses 200.
+/// Number of rounds.
 fn kills() -> u64 {
-    if crate::common::long_tests() { 200 } else { 30 }
+    crate::common::test_size(9, 30, 200)
 }
 
 /// Seed of this run: `KEYSTEAD_KILLS_SEED`, or a random one.

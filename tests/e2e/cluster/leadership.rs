@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::common::{ready_cluster, time_limit};
+use crate::common::{ready_cluster, test_size, time_limit};
 use futures_util::{StreamExt as _, future::join_all, stream::FuturesUnordered};
 use keystead_chaos::{
     Cluster,
@@ -11,9 +11,6 @@ use keystead_chaos::{
 };
 use rustix::process::Signal;
 use serde_json::json;
-
-/// Number of leadership transfers under load.
-const TRANSFERS: usize = 20;
 
 /// Waits until a node other than `former` leads and returns its number.
 async fn wait_for_new_leader(cluster: &Cluster, former: usize) -> usize {
@@ -32,8 +29,9 @@ async fn planned_leadership_transfers_fail_no_request() {
     let cluster = ready_cluster().await;
     let clients: Vec<_> = cluster.nodes().iter().map(|node| node.client()).collect();
     let load = Load::start(&clients, 4, Duration::from_millis(5));
-    let mut times = Vec::with_capacity(TRANSFERS);
-    for number in 0..TRANSFERS {
+    let transfers = test_size(6, 20, 20);
+    let mut times = Vec::with_capacity(transfers);
+    for number in 0..transfers {
         let leader = cluster.leader().await.unwrap();
         let through = cluster.at((leader + 1 + number % 2) % 3);
         through.get("transfer/warm").await.unwrap();
@@ -52,7 +50,7 @@ async fn planned_leadership_transfers_fail_no_request() {
         0,
         "requests failed"
     );
-    assert!(history.count(WriteOutcome::Acknowledged) > TRANSFERS);
+    assert!(history.count(WriteOutcome::Acknowledged) > transfers);
     Box::pin(history.check(&cluster, &[0, 1, 2])).await.unwrap();
     times.sort_unstable();
     let (median, worst) = (times[times.len() / 2], times[times.len() - 1]);

@@ -32,7 +32,7 @@ fn seed() -> u64 {
 
 /// Length of a trial: `short` seconds, or five minutes with `tests/run --long`.
 fn length(short: u64) -> Duration {
-    Duration::from_secs(if crate::common::long_tests() { 300 } else { short })
+    Duration::from_secs(crate::common::test_size(short, short, 300))
 }
 
 async fn cluster(reads: &'static str) -> Cluster {
@@ -57,7 +57,7 @@ fn workload() -> Workload {
 /// Runs a trial and checks its history. A failure message contains the command that repeats it.
 async fn assert_linearizable(trial: Trial<'_>, test: &str) -> CheckStats {
     let again =
-        format!("again: KEYSTEAD_TESTS_SEED={} cargo test --test e2e linearizable:: {test}", trial.seed);
+        format!("again: KEYSTEAD_TESTS_SEED={} cargo test --test e2e linearizable::{test}", trial.seed);
     let recording = Box::pin(trial.run()).await.unwrap_or_else(|error| panic!("{error}\n{again}"));
     let checked = trial.check(&recording).unwrap_or_else(|error| panic!("{error}\n{again}"));
     eprintln!("seed {}: {checked}", trial.seed);

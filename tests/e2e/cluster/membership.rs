@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::common::{long_tests, ready_cluster, three_nodes};
+use crate::common::{ready_cluster, test_size, three_nodes};
 use keystead_chaos::{
     Clock, Cluster, Faults, Node, Response,
     load::{Load, WriteOutcome},
@@ -229,7 +229,7 @@ async fn the_addresses_of_all_nodes_can_change_at_once() {
 async fn a_rolling_upgrade_raises_the_feature_level() {
     // Cargo builds this example with the tests, unless only some targets were selected.
     let former = Path::new(crate::common::BINARY).with_file_name("examples/former_release");
-    assert!(former.is_file(), "build {} first: cargo test --examples --no-run", former.display());
+    assert!(former.is_file(), "build {} first: cargo build --example former_release", former.display());
     let program = Some(former.clone());
     let old = three_nodes().configure(move |_, config| config.binary.clone_from(&program));
     let cluster = Box::pin(old.ready()).await.unwrap();
@@ -312,7 +312,7 @@ fn led_terms(node: &Node) -> Vec<u64> {
 
 #[tokio::test]
 async fn case_24_membership_changes_never_create_two_quorums() {
-    let rounds = if long_tests() { 10 } else { 2 };
+    let rounds = test_size(1, 2, 10);
     let cluster = Box::pin(three_nodes().ready()).await.unwrap();
     // Write more than the logs keep, so that a joining node needs a snapshot.
     for n in 0..60 {

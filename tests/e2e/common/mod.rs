@@ -6,21 +6,55 @@ pub mod logs;
 pub mod state_rows;
 pub mod storage_writer;
 
-use std::{path::PathBuf, time::Duration};
+use std::{
+    any::Any,
+    cell::OnceCell,
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
-use keystead_chaos::{Builder, Cluster};
+use keystead_chaos::{Builder, Cluster, skip};
+use parking_lot::RwLock;
 
 /// Path of the binary under test.
 pub const BINARY: &str = env!("CARGO_BIN_EXE_keystead");
 
 /// Builder for a cluster of three nodes with the default configuration.
 pub fn three_nodes() -> Builder {
+    wait_for_turn();
     Builder::new(BINARY, 3)
 }
 
 /// Builder for a single node with the default configuration.
 pub fn one_node() -> Builder {
+    wait_for_turn();
     Builder::new(BINARY, 1)
+}
+
+/// Modules whose tests measure time or memory. `.config/nextest.toml` has the same list.
+const MEASURING: [&str; 6] = [
+    "cluster::failover",
+    "cluster::guards",
+    "cluster::leadership",
+    "security::floods",
+    "security::memory",
+    "storage::durability",
+];
+
+/// Under `cargo test`, keeps other clusters from running beside a test that measures.
+///
+/// Each test has a thread with its name. The thread holds the lock until it ends.
+fn wait_for_turn() {
+    static MACHINE: RwLock<()> = RwLock::new(());
+    thread_local!(static GUARD: OnceCell<Box<dyn Any>> = const { OnceCell::new() });
+    let thread = std::thread::current();
+    let Some((module, _)) = thread.name().and_then(|name| name.rsplit_once("::")) else { return };
+    GUARD.with(|guard| {
+        guard.get_or_init(|| match MEASURING.contains(&module) {
+            true => Box::new(MACHINE.write()),
+            false => Box::new(MACHINE.read()),
+        });
+    });
 }
 
 /// Allows rekeying and the generation of a root token without a token, with key shares only.
@@ -40,12 +74,36 @@ pub async fn ready_cluster() -> Cluster {
 }
 
 /// Path of HashiCorp's `vault` program: `KEYSTEAD_TESTS_VAULT`, or `vault` on the `PATH`.
-pub fn vault_program() -> Option<PathBuf> {
-    if let Some(named) = std::env::var_os("KEYSTEAD_TESTS_VAULT").filter(|path| !path.is_empty()) {
-        return Some(named.into());
+/// Only tests of `tests/run --all` use it, so they fail without it.
+pub fn vault_program() -> PathBuf {
+    let named = std::env::var_os("KEYSTEAD_TESTS_VAULT").filter(|path| !path.is_empty());
+    named.map(PathBuf::from).or_else(|| find_program("vault")).expect(
+        "HashiCorp's vault is not installed: put it on the PATH, or install micromamba for tests/run --all",
+    )
+}
+
+/// Returns whether a program is installed. If not, it skips the test and names the Debian package.
+pub fn is_installed(program: &str, package: &str) -> bool {
+    let found = find_program(program).is_some();
+    if !found {
+        skip(&format!("{program} is not installed (apt-get install {package})"));
     }
+    found
+}
+
+fn find_program(name: &str) -> Option<PathBuf> {
     let path = std::env::var_os("PATH")?;
-    std::env::split_paths(&path).map(|directory| directory.join("vault")).find(|file| file.is_file())
+    std::env::split_paths(&path).map(|directory| directory.join(name)).find(|file| file.is_file())
+}
+
+/// Path of a program in the Python environment of the tests. Skips the test if it is missing.
+pub fn venv_program(name: &str) -> Option<PathBuf> {
+    let program = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/.venv/bin").join(name);
+    if !program.exists() {
+        skip("tests/.venv is not installed (apt-get install python3-venv, then tests/run)");
+        return None;
+    }
+    Some(program)
 }
 
 /// Time limit for a release build, extended threefold for a debug build.
@@ -53,7 +111,13 @@ pub fn time_limit(release: Duration) -> Duration {
     if cfg!(debug_assertions) { release * 3 } else { release }
 }
 
-/// Whether the long versions of tests were requested with `tests/run --long`.
-pub fn long_tests() -> bool {
-    std::env::var_os("KEYSTEAD_TESTS_LONG").is_some()
+/// Size of a test, such as its number of rounds: by default, with `tests/run --all`, and with
+/// `tests/run --long`.
+pub fn test_size<T>(default: T, all: T, long: T) -> T {
+    let is_set = |name| std::env::var_os(name).is_some();
+    match (is_set("KEYSTEAD_TESTS_LONG"), is_set("KEYSTEAD_TESTS_ALL")) {
+        (true, _) => long,
+        (false, true) => all,
+        (false, false) => default,
+    }
 }

@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use keystead_chaos::{Cli, Process, ports, skip, wait};
+use keystead_chaos::{Cli, Process, ports, wait};
 use rustix::process::Signal;
 
 /// A development server with its home directory and start time.
@@ -191,20 +191,18 @@ fn vault(program: &Path, dev: &Dev, token: &str, args: &[&str]) -> String {
     printed
 }
 
-async fn dev_for_vault() -> Option<(std::path::PathBuf, Dev)> {
-    let Some(program) = crate::common::vault_program() else {
-        skip("HashiCorp's vault is not installed (KEYSTEAD_TESTS_VAULT names it)");
-        return None;
-    };
+async fn dev_for_vault() -> (std::path::PathBuf, Dev) {
+    let program = crate::common::vault_program();
     let listen = format!("-dev-listen-address={}", ports::free().unwrap());
     let dev = Dev::start(&["-dev-root-token-id=root", &listen], "Root Token:").await;
     vault(&program, &dev, "root", &["kv", "put", "secret/app", "a=1"]);
-    Some((program, dev))
+    (program, dev)
 }
 
 #[tokio::test]
+#[ignore = "tests/run --all: needs HashiCorp Vault"]
 async fn vault_agent_logs_in_again_when_its_token_is_revoked() {
-    let Some((program, dev)) = dev_for_vault().await else { return };
+    let (program, dev) = dev_for_vault().await;
     let vault = |args: &[&str]| vault(&program, &dev, "root", args);
     let file = |name: &str| dev.home.path().join(name);
     std::fs::write(file("app.hcl"), "path \"secret/data/app\" { capabilities = [\"read\"] }").unwrap();
@@ -258,8 +256,9 @@ template {{
 }
 
 #[tokio::test]
+#[ignore = "tests/run --all: needs HashiCorp Vault"]
 async fn vault_kv_works_with_tokens_of_few_uses() {
-    let Some((program, dev)) = dev_for_vault().await else { return };
+    let (program, dev) = dev_for_vault().await;
     for (uses, args) in [
         (1, &["kv", "get", "-field=a", "secret/app"][..]),
         (1, &["kv", "put", "secret/app", "a=2"]),

@@ -1,15 +1,16 @@
 //! `migrate vault` copies the data of HashiCorp's `vault` into a cluster.
 
 use std::{
+    path::Path,
     process::Command,
     time::{Duration, Instant},
 };
 
 use keystead::client::escape_path;
-use keystead_chaos::{Client, Cluster, Process, ports, skip, wait};
+use keystead_chaos::{Client, Cluster, Process, ports, wait};
 use serde_json::{Value, json};
 
-use crate::common::{one_node, vault_program};
+use crate::common::{BINARY, one_node, vault_program};
 
 /// Paths of secrets with names that need care in URLs.
 const ODD_NAMES: [&str; 6] =
@@ -27,17 +28,12 @@ struct Vault {
 }
 
 impl Vault {
-    /// Starts a server, if the program is installed.
-    async fn start() -> Option<Vault> {
-        Vault::with_config("").await
+    async fn start() -> Vault {
+        Vault::start_with(&vault_program(), "").await
     }
 
-    /// Starts a server with a configuration file, if the program is installed.
-    async fn with_config(config: &str) -> Option<Vault> {
-        let Some(program) = vault_program() else {
-            skip("HashiCorp's vault is not installed (KEYSTEAD_TESTS_VAULT names it)");
-            return None;
-        };
+    /// Starts `program` with a configuration file.
+    async fn start_with(program: &Path, config: &str) -> Vault {
         let (home, address) = (tempfile::tempdir().unwrap(), ports::free().unwrap());
         let mut command = Command::new(program);
         command.args(["server", "-dev", "-dev-no-store-token", "-dev-root-token-id=root"]);
@@ -51,7 +47,7 @@ impl Vault {
         })
         .await
         .unwrap();
-        Some(Vault { client, address: format!("http://{address}"), _process: process, _home: home })
+        Vault { client, address: format!("http://{address}"), _process: process, _home: home }
     }
 
     async fn write(&self, path: &str, body: Value) -> Value {
@@ -230,8 +226,9 @@ async fn read_only_token(vault: &Vault) -> String {
 }
 
 #[tokio::test]
+#[ignore = "tests/run --all: needs HashiCorp Vault"]
 async fn everything_that_the_api_shows_is_copied() {
-    let Some(vault) = Vault::start().await else { return };
+    let vault = Vault::start().await;
     let cluster = Box::pin(one_node().ready()).await.unwrap();
     let target = cluster.at(0).client();
     fill_secrets(&vault).await;
@@ -298,8 +295,17 @@ async fn everything_that_the_api_shows_is_copied() {
 }
 
 #[tokio::test]
+#[ignore = "tests/run --all: needs HashiCorp Vault"]
 async fn later_changes_of_the_source_are_copied_or_listed() {
-    let Some(vault) = Vault::start().await else { return };
+    Box::pin(migrate_changing_source(Vault::start().await)).await;
+}
+
+#[tokio::test]
+async fn another_keystead_can_be_the_source() {
+    Box::pin(migrate_changing_source(Vault::start_with(Path::new(BINARY), "").await)).await;
+}
+
+async fn migrate_changing_source(vault: Vault) {
     let cluster = Box::pin(one_node().ready()).await.unwrap();
     let (source, target) = (&vault.client, &cluster.at(0).client());
     let run = async |flags: &[&str]| Box::pin(migrate(&vault, &cluster, "root", flags)).await;
@@ -361,8 +367,9 @@ async fn later_changes_of_the_source_are_copied_or_listed() {
 }
 
 #[tokio::test]
+#[ignore = "tests/run --all: needs HashiCorp Vault"]
 async fn newer_data_are_replaced_only_by_name() {
-    let Some(vault) = Vault::start().await else { return };
+    let vault = Vault::start().await;
     let cluster = Box::pin(one_node().ready()).await.unwrap();
     let (source, target) = (&vault.client, &cluster.at(0).client());
     let run = async |flags: &[&str]| Box::pin(migrate(&vault, &cluster, "root", flags)).await;
@@ -412,8 +419,9 @@ async fn newer_data_are_replaced_only_by_name() {
 }
 
 #[tokio::test]
+#[ignore = "tests/run --all: needs HashiCorp Vault"]
 async fn final_comparison_finds_a_wrong_copy() {
-    let Some(vault) = Vault::start().await else { return };
+    let vault = Vault::start().await;
     let cluster = Box::pin(one_node().ready()).await.unwrap();
     // With this setting of the mount, the target accepts the version and never deletes it.
     vault.write("secret/metadata/a", json!({ "delete_version_after": "1h" })).await;
@@ -425,8 +433,9 @@ async fn final_comparison_finds_a_wrong_copy() {
 }
 
 #[tokio::test]
+#[ignore = "tests/run --all: needs HashiCorp Vault"]
 async fn deep_secrets_and_event_policies_are_copied() {
-    let Some(vault) = Vault::start().await else { return };
+    let vault = Vault::start().await;
     let cluster = Box::pin(one_node().ready()).await.unwrap();
     let deep = (0..150).fold(json!("bottom"), |inner, _| json!({ "a": inner }));
     vault.write("secret/data/deep", json!({ "data": deep })).await;
@@ -460,6 +469,7 @@ fn crl(serial: u64) -> Value {
 }
 
 #[tokio::test]
+#[ignore = "tests/run --all: needs HashiCorp Vault"]
 async fn every_restriction_is_copied_or_an_item_to_do() {
     let config = format!(
         "max_lease_ttl = \"1000h\"\nuser_lockout \"userpass\" {{ lockout_threshold = \"2\" }}\n\
@@ -468,7 +478,7 @@ async fn every_restriction_is_copied_or_an_item_to_do() {
         ports::free().unwrap(),
         ports::free().unwrap(),
     );
-    let Some(vault) = Vault::with_config(&config).await else { return };
+    let vault = Vault::start_with(&vault_program(), &config).await;
     let cluster = Box::pin(one_node().ready()).await.unwrap();
     let (source, target) = (&vault.client, &cluster.at(0).client());
     let run = async |flags: &[&str]| Box::pin(migrate(&vault, &cluster, "root", flags)).await;
@@ -546,9 +556,10 @@ async fn every_restriction_is_copied_or_an_item_to_do() {
 }
 
 #[tokio::test]
+#[ignore = "tests/run --all: needs HashiCorp Vault"]
 async fn an_interrupted_migration_is_continued() {
     const SECRETS: usize = 500;
-    let Some(vault) = Vault::start().await else { return };
+    let vault = Vault::start().await;
     let cluster = Box::pin(one_node().ready()).await.unwrap();
     let target = cluster.at(0).client();
     for number in 0..SECRETS {
@@ -578,8 +589,9 @@ async fn an_interrupted_migration_is_continued() {
 }
 
 #[tokio::test]
+#[ignore = "tests/run --all: needs HashiCorp Vault"]
 async fn migration_stops_when_a_token_expires() {
-    let Some(vault) = Vault::start().await else { return };
+    let vault = Vault::start().await;
     let cluster = Box::pin(one_node().ready()).await.unwrap();
     let policy = "path \"*\" { capabilities = [\"read\", \"list\", \"sudo\"] }";
     vault.write("sys/policies/acl/migration", json!({ "policy": policy })).await;
@@ -600,8 +612,9 @@ async fn migration_stops_when_a_token_expires() {
 }
 
 #[tokio::test]
+#[ignore = "tests/run --all: needs HashiCorp Vault"]
 async fn wrong_servers_and_tokens_are_refused_at_once() {
-    let Some(vault) = Vault::start().await else { return };
+    let vault = Vault::start().await;
     let cluster = Box::pin(one_node().ready()).await.unwrap();
     let from = format!("-from={}", vault.address);
     let same = format!("-address={}", vault.address);

@@ -371,7 +371,7 @@ async fn a_killed_seal_migration_is_atomic() {
         (&[2], after(0)),
         (&[2], after(30)),
     ];
-    for (killed, delay) in kills {
+    for (killed, delay) in kills.into_iter().step_by(crate::common::test_size(3, 1, 1)) {
         let keys = SealKeyFiles::new();
         let cluster = Box::pin(three_nodes().ready()).await.unwrap();
         cluster.at(0).put("a", &json!({ "v": "kept" })).await.unwrap();

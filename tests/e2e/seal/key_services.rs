@@ -7,9 +7,9 @@ use crate::common::auto_unseal::{
     TIMEOUT, enter_shares, has_warning, init, restart_with_seals, wait_for_seal_status, wait_until_unsealed,
     with_seals,
 };
-use crate::common::{one_node, vault_program};
+use crate::common::{one_node, vault_program, venv_program};
 use keystead::seal::{AutoSeal, SealError, create_auto_seals, self_test};
-use keystead_chaos::{Client, Node, Process, Response, Result, ports, skip::skip, wait};
+use keystead_chaos::{Client, Node, Process, Response, Result, ports, wait};
 use keystead_tls::ClientTls;
 use serde_json::{Value, json};
 use tokio::{net::TcpListener, net::TcpStream, task::JoinHandle};
@@ -64,9 +64,9 @@ struct Aws {
 }
 
 impl Aws {
-    async fn start() -> Self {
-        let python = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/.venv/bin/python");
-        assert!(python.exists(), "tests/run makes {}", python.display());
+    /// Skips the test and returns `None` if moto is not installed.
+    async fn start() -> Option<Self> {
+        let python = venv_program("python")?;
         let (home, address) = (tempfile::tempdir().unwrap(), ports::free().unwrap());
         let mut command = Command::new(python);
         let port = address.port().to_string();
@@ -80,7 +80,7 @@ impl Aws {
         let mut aws = Self { relay, client, key: String::new(), _home: home, _process: process };
         aws.key = aws.create_key().await;
         aws.kms("CreateAlias", json!({ "AliasName": "alias/keystead", "TargetKeyId": aws.key })).await;
-        aws
+        Some(aws)
     }
 
     async fn send(&self, service: &str, headers: &[(&str, &str)], body: String) -> Response {
@@ -143,12 +143,8 @@ struct Vault {
 }
 
 impl Vault {
-    /// `None` if the program is not installed.
-    async fn start() -> Option<Self> {
-        let Some(program) = vault_program() else {
-            skip("HashiCorp's vault is not installed (KEYSTEAD_TESTS_VAULT names it)");
-            return None;
-        };
+    async fn start() -> Self {
+        let program = vault_program();
         let (home, address) = (tempfile::tempdir().unwrap(), ports::free().unwrap());
         let mut command = Command::new(program);
         command.args(["server", "-dev-tls", "-dev-no-store-token", "-dev-root-token-id=root"]).env_clear();
@@ -171,7 +167,7 @@ impl Vault {
         vault.write("transit/keys/keystead", json!({})).await;
         let policy = "path \"transit/+/keystead\" { capabilities = [\"update\"] }";
         vault.write("sys/policies/acl/seal", json!({ "policy": policy })).await;
-        Some(vault)
+        vault
     }
 
     async fn write(&self, path: &str, body: Value) -> Response {
@@ -231,9 +227,8 @@ async fn wait_for_log(node: &Node, text: &str) {
 }
 
 #[tokio::test]
-#[ignore = "needs tests/.venv, which tests/run makes"]
 async fn a_node_unseals_itself_with_aws_kms() {
-    let mut aws = Aws::start().await;
+    let Some(mut aws) = Aws::start().await else { return };
     let user = aws.user("node", "kms:*crypt").await;
     aws.check_requests(true).await;
     let cluster = Box::pin(with_seals(one_node(), vec![aws.stanza(&user, "nosuch")]).start()).await.unwrap();
@@ -278,9 +273,8 @@ async fn a_node_unseals_itself_with_aws_kms() {
 }
 
 #[tokio::test]
-#[ignore = "needs tests/.venv, which tests/run makes"]
 async fn a_node_joins_only_with_its_configured_kms_key() {
-    let aws = Aws::start().await;
+    let Some(aws) = Aws::start().await else { return };
     let user = aws.user("node", "kms:*crypt").await;
     let right = aws.stanza(&user, "alias/keystead");
     let cluster = Box::pin(with_seals(one_node(), vec![right.clone()]).start()).await.unwrap();
@@ -299,9 +293,8 @@ async fn a_node_joins_only_with_its_configured_kms_key() {
 }
 
 #[tokio::test]
-#[ignore = "needs tests/.venv, which tests/run makes"]
 async fn errors_of_aws_kms_name_the_remedy() {
-    let aws = Aws::start().await;
+    let Some(aws) = Aws::start().await else { return };
     let (user, reader) = (aws.user("node", "kms:*crypt").await, aws.user("reader", "kms:Decrypt").await);
     aws.check_requests(true).await;
     let key = "alias/keystead";
@@ -317,8 +310,9 @@ async fn errors_of_aws_kms_name_the_remedy() {
 }
 
 #[tokio::test]
+#[ignore = "tests/run --all: needs HashiCorp Vault"]
 async fn a_node_unseals_itself_with_another_vault() {
-    let Some(mut vault) = Vault::start().await else { return };
+    let mut vault = Vault::start().await;
     let token = vault.new_token("seal").await;
     let cluster = Box::pin(with_seals(one_node(), vec![vault.stanza("")]).start()).await.unwrap();
     let node = cluster.at(0);
@@ -369,8 +363,9 @@ async fn a_node_unseals_itself_with_another_vault() {
 }
 
 #[tokio::test]
+#[ignore = "tests/run --all: needs HashiCorp Vault"]
 async fn errors_of_the_transit_engine_name_the_remedy() {
-    let Some(vault) = Vault::start().await else { return };
+    let vault = Vault::start().await;
     vault.new_token("default").await;
     let policy = "must allow `update` on transit/encrypt/keystead";
     assert_needs_operator(&vault.stanza("disable_renewal = true"), policy).await;
@@ -396,11 +391,11 @@ async fn errors_of_the_transit_engine_name_the_remedy() {
 }
 
 #[tokio::test]
-#[ignore = "needs tests/.venv, which tests/run makes"]
+#[ignore = "tests/run --all: needs HashiCorp Vault"]
 async fn a_vault_migrates_from_unseal_keys_to_aws_to_transit_and_back() {
-    let Some(vault) = Vault::start().await else { return };
+    let vault = Vault::start().await;
     vault.new_token("seal").await;
-    let aws = Aws::start().await;
+    let Some(aws) = Aws::start().await else { return };
     let cluster = Box::pin(one_node().ready()).await.unwrap();
     let node = cluster.at(0);
     node.put("a", &json!({ "v": "kept" })).await.unwrap();

@@ -10,7 +10,7 @@ use std::{
 
 use crate::common::auto_unseal::{wait_for_seal_status, wait_until_unsealed};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use keystead_chaos::{Builder, Cluster, skip};
+use keystead_chaos::{Builder, Cluster};
 use serde_json::{Value, json};
 
 /// Three key holders with different key types in a temporary GnuPG keyring.
@@ -18,8 +18,7 @@ struct Custodians(tempfile::TempDir);
 
 impl Custodians {
     fn new() -> Option<Self> {
-        if Command::new("gpg").arg("--version").output().is_err() {
-            skip("GnuPG is not installed (Debian: apt-get install gnupg)");
+        if !crate::common::is_installed("gpg", "gnupg") {
             return None;
         }
         let custodians = Self(tempfile::Builder::new().prefix("gpg").tempdir().unwrap());

@@ -13,13 +13,14 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::common::{long_tests, one_node, ready_cluster, time_limit};
+use crate::common::{one_node, ready_cluster, test_size, time_limit};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use http_body_util::Empty;
 use hyper::client::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use keystead_chaos::{Client, Cluster, client::connect, process::resident_kib, raw, wait};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use rustls::pki_types::ServerName;
 use serde_json::json;
 use tokio::{
@@ -144,6 +145,9 @@ async fn crowd_tls_with_alpn(
 
 /// Opens connections that send `first` and then stay idle.
 async fn crowd_tcp(to: SocketAddr, count: usize, first: &[u8]) -> Vec<TcpStream> {
+    // The usual soft limit is 1,024 open files.
+    let limit = getrlimit(Resource::Nofile);
+    setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }).unwrap();
     let mut held = Vec::new();
     for _ in 0..count {
         let mut stream = connect(Some(CROWD), to).await.unwrap();
@@ -430,7 +434,7 @@ async fn case_09_a_flood_of_join_requests_disturbs_no_client() {
     let memory = Memory::of(node.pid());
     let honest = ContinuousClient::begin(&node.client(), time_limit(Duration::from_secs(3)));
 
-    let rounds = if long_tests() { 10_000 } else { 2_500 } / 8;
+    let rounds = test_size(2_500, 2_500, 10_000) / 8;
     let floods = (0..8).map(|_| {
         let (crowd, ask, bogus) = (crowd.clone(), ask.clone(), bogus.clone());
         tokio::spawn(async move {
@@ -472,13 +476,14 @@ async fn case_09_a_flood_of_join_requests_disturbs_no_client() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "tests/run --all: takes long"]
 async fn memory_does_not_grow_with_the_number_of_secrets() {
     // sled fills and frees buffers of 8 MiB, which would hide the growth that this test looks for.
     let cluster = Box::pin(crate::common::with_segment_files(one_node()).ready()).await.unwrap();
     let node = cluster.at(0);
     // After 4,000 secrets the bounded buffers are nearly full: memtable, request deduplication,
     // caches of rows and paths, and the newest part of the log.
-    let (first, then) = (4_000, if long_tests() { 40_000 } else { 12_000 });
+    let (first, then) = (4_000, test_size(12_000, 12_000, 40_000));
     let put = async |from: usize, to: usize| {
         let writers = (0..16).map(|writer| {
             let client = node.client();

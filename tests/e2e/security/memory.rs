@@ -31,7 +31,7 @@ const KEYRING: &[u8] = b"ckeyring";
 fn skipped() -> bool {
     let skipped = !memory::permitted();
     if skipped {
-        skip("reading another process's memory takes root");
+        skip("reading another process's memory needs root");
     }
     skipped
 }

@@ -26,7 +26,7 @@ const PARALLEL_CHECKS: u64 = 2;
 
 /// Number of damaged copies to test.
 fn images() -> u64 {
-    if crate::common::long_tests() { 3_000 } else { 150 }
+    crate::common::test_size(150, 150, 3_000)
 }
 
 /// Temporary directory, in memory if possible because each copy has some ten megabytes.
@@ -189,6 +189,7 @@ impl Tally {
 }
 
 #[test]
+#[ignore = "tests/run --all: takes long"]
 fn damaged_files_are_reported_with_a_remedy() {
     damage_images(LogEngineName::Segments, images());
 }
@@ -209,7 +210,7 @@ fn damage_images(engine: LogEngineName, images: u64) {
     assert_eq!(code, EXIT_COMPLETE, "without damage: {said}");
     fs::remove_dir_all(&copy).unwrap();
 
-    // Repeat a single copy: KEYSTEAD_DAMAGE_IMAGE=17 cargo test --test e2e damage::
+    // Repeat a single copy: KEYSTEAD_DAMAGE_IMAGE=17 cargo test --test e2e damage:: -- --include-ignored
     let only: Option<u64> = std::env::var("KEYSTEAD_DAMAGE_IMAGE").ok().map(|seed| seed.parse().unwrap());
     let seeds: Vec<u64> = only.map_or_else(|| (0..images).collect(), |seed| vec![seed]);
     let mut tally = Tally::default();

@@ -1,7 +1,7 @@
 //! An acknowledged write is synced to the disks of a majority. strace counts the sync calls of the
 //! processes.
 
-use crate::common::ready_cluster;
+use crate::common::{is_installed, ready_cluster};
 use std::{
     collections::BTreeMap,
     path::{Path, PathBuf},
@@ -9,19 +9,27 @@ use std::{
     time::{Duration, Instant},
 };
 
-use keystead_chaos::{Process, wait};
+use keystead_chaos::{Process, memory, skip, wait};
 use rustix::process::Signal;
 use serde_json::json;
 
 const WRITES: usize = 20;
+
+/// Returns whether strace can attach to a node. If not, it skips the test.
+fn can_trace() -> bool {
+    if !memory::permitted() {
+        skip("tracing the system calls of a node needs root");
+        return false;
+    }
+    is_installed("strace", "strace")
+}
 
 /// Starts strace on a process and waits until it is attached.
 async fn trace(pid: u32, directory: &Path) -> (Process, PathBuf) {
     let (out, log) = (directory.join(format!("strace-{pid}")), directory.join(format!("strace-{pid}.log")));
     let mut command = Command::new("strace");
     command.args(["-f", "-y", "-e", "trace=fdatasync,fsync", "-o"]).arg(&out).args(["-p", &pid.to_string()]);
-    let process =
-        Process::start("strace", command, &log).expect("strace is installed; tests/run checks that");
+    let process = Process::start("strace", command, &log).unwrap();
     wait::until_now("strace to be attached", Duration::from_secs(10), || {
         process.check_running().map_err(|error| error.to_string())?;
         let said = process.log();
@@ -51,6 +59,9 @@ fn sync_counts(trace: &Path, data: &Path) -> BTreeMap<String, usize> {
 
 #[tokio::test]
 async fn a_single_write_costs_one_sync_on_each_node() {
+    if !can_trace() {
+        return;
+    }
     let cluster = ready_cluster().await;
     let leader = cluster.leader().await.unwrap();
     let client = cluster.at(leader).client();
@@ -110,6 +121,9 @@ async fn a_single_write_costs_one_sync_on_each_node() {
 
 #[tokio::test]
 async fn simultaneous_writes_share_syncs() {
+    if !can_trace() {
+        return;
+    }
     let cluster = ready_cluster().await;
     let leader = cluster.leader().await.unwrap();
     let (process, out) = trace(cluster.at(leader).pid(), cluster.directory()).await;

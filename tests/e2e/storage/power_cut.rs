@@ -9,6 +9,7 @@
 
 use crate::common::digests;
 use crate::common::three_nodes;
+use crate::common::{is_installed, test_size};
 use std::{
     io::Read as _,
     path::{Path, PathBuf},
@@ -69,7 +70,6 @@ impl Device {
         let image = directory.path().join("image");
         std::fs::File::create(&image).and_then(|file| file.set_len(DEVICE_BYTES)).unwrap();
         std::fs::create_dir(directory.path().join("mount")).unwrap();
-        run("python3", &["-c", "import fcntl"])?;
         run("mkfs.ext4", &["-q", "-F", shown(&image)])?;
         let node = run("losetup", &["--find", "--show", shown(&image)])?;
         let device = Self { directory, node };
@@ -79,6 +79,13 @@ impl Device {
 
     /// Creates the device. Skips the test and returns `None` if that is not possible.
     fn or_skip() -> Option<Self> {
+        if !rustix::process::geteuid().is_root() {
+            skip("a loop device for power failures needs root");
+            return None;
+        }
+        if !is_installed("python3", "python3") || !is_installed("mkfs.ext4", "e2fsprogs") {
+            return None;
+        }
         let made = Self::new();
         if let Err(why) = &made {
             skip(&format!("no file system can be cut off here: {why}"));
@@ -163,7 +170,7 @@ fn write_and_cut(device: &Device, acknowledged: &Path, seed: u64, cut: Cut) {
 
 /// Number of power failures for the storage test and for the cluster test.
 fn cuts() -> (u64, u64) {
-    if crate::common::long_tests() { (50, 10) } else { (10, 2) }
+    test_size((4, 2), (10, 2), (50, 10))
 }
 
 fn cut_of(n: u64) -> Cut {

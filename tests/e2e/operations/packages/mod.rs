@@ -10,7 +10,7 @@ use std::{
 use keystead_chaos::{skip::skip, softhsm};
 use rustix::process::Signal;
 
-use crate::common::{BINARY, one_node};
+use crate::common::{BINARY, is_installed, one_node};
 
 /// Exit code of a script that may not mount what it needs.
 const NOT_PERMITTED: i32 = 77;
@@ -74,13 +74,14 @@ fn systemd_unit_is_hardened() {
         "--no-pager",
         UNIT,
     ])) else {
-        return skip("systemd-analyze is not installed");
+        return skip("systemd-analyze is not installed (apt-get install systemd)");
     };
     // The threshold is 2.0.
     assert!(output.0, "{}", output.1);
 }
 
 #[test]
+#[ignore = "tests/run --all: needs cargo-deb and systemd-nspawn"]
 fn debian_package_runs_under_systemd() {
     if !output(Command::new("unshare").args(["--user", "true"])).is_some_and(|output| output.0) {
         return skip("user namespaces cannot be created, which the unit needs");
@@ -102,27 +103,27 @@ fn debian_package_runs_under_systemd() {
     run_isolated(
         include_str!("debian_package.sh"),
         directory.path(),
-        &["systemd-nspawn", "dpkg", "ip"],
+        &[("systemd-nspawn", "systemd-container"), ("dpkg", "dpkg"), ("ip", "iproute2")],
         &[&package, Path::new(REPOSITORY)],
     );
 }
 
 #[test]
+#[ignore = "tests/run --all: needs buildah"]
 fn container_image_serves_and_loads_hsm_modules() {
     let directory = tempfile::tempdir().unwrap();
     let module = softhsm::module().unwrap_or(Path::new(""));
     let arguments = [Path::new(BINARY), Path::new(REPOSITORY), module];
-    run_isolated(include_str!("image.sh"), directory.path(), &["buildah", "dpkg", "ip"], &arguments);
+    let programs = [("buildah", "buildah"), ("dpkg", "dpkg"), ("ip", "iproute2")];
+    run_isolated(include_str!("image.sh"), directory.path(), &programs, &arguments);
 }
 
 /// Runs a script as root with its own mounts, network and processes.
 /// All of them are gone when it ends. Skips the test if that is not permitted or a program is
 /// missing.
-fn run_isolated(script: &str, directory: &Path, programs: &[&str], arguments: &[&Path]) {
-    for program in programs {
-        if output(Command::new(program).arg("--version")).is_none() {
-            return skip(&format!("{program} is not installed"));
-        }
+fn run_isolated(script: &str, directory: &Path, programs: &[(&str, &str)], arguments: &[&Path]) {
+    if !programs.iter().all(|(program, package)| is_installed(program, package)) {
+        return;
     }
     let unshare = ["--mount", "--net", "--pid", "--fork", "--kill-child", "--mount-proc"];
     if !output(Command::new("unshare").args(unshare).arg("true")).is_some_and(|output| output.0) {

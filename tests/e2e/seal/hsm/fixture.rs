@@ -28,7 +28,7 @@ impl Fixture {
     /// Creates the token "zone-a". Skips the test and returns `None` if SoftHSM is not installed.
     pub fn new() -> Option<Fixture> {
         let Some(module) = softhsm::module() else {
-            skip("SoftHSM is not installed (Debian: apt-get install softhsm2)");
+            skip("SoftHSM is not installed (apt-get install softhsm2)");
             return None;
         };
         let directory = tempfile::tempdir().unwrap();
@@ -178,6 +178,9 @@ impl Fixture {
 
 /// Path of the forwarding module. The first test that needs it compiles it.
 fn build_forwarding_module() -> PathBuf {
+    // Under `cargo test`, tests are threads that would write to the same file.
+    static COMPILING: parking_lot::Mutex<()> = parking_lot::Mutex::new(());
+    let _compiling = COMPILING.lock();
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/e2e/seal/hsm/forward.c");
     let directory = Path::new(env!("CARGO_TARGET_TMPDIR"));
     let module = directory.join("forward.so");
