@@ -4,11 +4,12 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use super::address::{IpRange, ListenAddress};
-use super::allow_list::AllowList;
-use super::error::{ConfigError, ConfigWarning};
-use super::hcl::Value;
-use super::section::{Block, KeySupport, Keys, Section, nearest, printable, strings_of};
+use super::{
+    address::{IpRange, ListenAddress, allow_list::AllowList},
+    error::{ConfigError, ConfigWarning},
+    hcl::Value,
+    section::{Block, KeySupport, Keys, Section, nearest, printable, strings_of},
+};
 
 use KeySupport::{NotNeeded, NotYet, Supported, Unenforced};
 

@@ -8,33 +8,26 @@
 //! - `section` checks the keys of a block against a table.
 //! - `server`, `storage`, `listener`, `seal` and `telemetry` have the tables and types of each
 //!   block.
-//! - `key_service` has the types of `seal "awskms"` and `seal "transit"`, `secret_source` that of
-//!   secrets in files and variables.
-//! - `environment` applies the environment variables, and `template` the address templates.
+//! - `address` parses addresses, address ranges and address templates.
+//! - `environment` applies the environment variables.
 //!
 //! To add a key, add it to the table of its block, add a field to the type, and read it in the
 //! function that builds the type.
 
 mod address;
-mod allow_list;
 mod environment;
 mod error;
 #[cfg(test)]
 mod fuzz_tests;
 pub mod hcl;
-mod key_service;
 mod listener;
 mod seal;
-#[cfg(test)]
-mod seal_tests;
-mod secret_source;
 mod section;
 mod server;
 mod service_registration;
 mod source;
 mod storage;
 mod telemetry;
-mod template;
 #[cfg(test)]
 mod tests;
 mod user_lockout;
@@ -42,21 +35,21 @@ mod value;
 
 use std::path::PathBuf;
 
+pub use address::allow_list::AllowList;
 pub use address::{IpRange, ListenAddress, api_url, cluster_url};
-pub use allow_list::AllowList;
 pub use environment::apply_env;
 pub use error::{ConfigError, ConfigWarning};
-pub use key_service::{AwsCredentials, AwsKmsConfig, TransitConfig};
 pub use listener::{
     DEFAULT_MAX_REQUEST_SIZE_BYTES, HttpTimeouts, KeyHolderRestrictions, ListenerConfig, ListenerMetrics,
     ListenerTls, ProxyProtocol, StatusHeaders, TcpListenerConfig, TlsVersion, UnixListenerConfig,
     XForwardedFor,
 };
+pub use seal::key_service::{AwsCredentials, AwsKmsConfig, TransitConfig};
+pub use seal::secret_source::SecretSource;
 pub use seal::{
     DEFAULT_KEY_LABEL, DEFAULT_SEAL_TIMEOUT, DISABLED_SUFFIX, FileSealConfig, OaepHash, Pkcs11Config,
     SealStanza, SealStanzaKind, WrapMechanism, pkcs11_from_env,
 };
-pub use secret_source::SecretSource;
 pub use section::nearest;
 pub use server::{
     AuditDeviceKind, DEFAULT_LEASE_TTL_S, DEFAULT_MAX_REQUEST_DURATION, LinearizableReads, LogFormat,
@@ -122,8 +115,8 @@ fn sections_with(key: &str) -> Vec<&'static str> {
         ("telemetry of listener \"tcp\"", listener::TELEMETRY_KEYS),
         ("telemetry", telemetry::KEYS),
         ("seal \"pkcs11\"", seal::PKCS11_KEYS),
-        ("seal \"awskms\"", key_service::AWS_KMS_KEYS),
-        ("seal \"transit\"", key_service::TRANSIT_KEYS),
+        ("seal \"awskms\"", seal::key_service::AWS_KMS_KEYS),
+        ("seal \"transit\"", seal::key_service::TRANSIT_KEYS),
     ];
     let holds = |keys: section::Keys| keys.iter().any(|(name, _)| *name == key);
     tables.into_iter().filter(|(_, keys)| holds(keys)).map(|(name, _)| name).collect()

@@ -7,7 +7,7 @@ use keystead_raft::{Application, BoxFuture, Consensus as _, Peer, TagCheck};
 use keystead_storage::{FolderKey, RecordKey};
 use zeroize::Zeroizing;
 
-use super::{VaultKeys, VaultNode, break_glass};
+use super::{VaultKeys, VaultNode, key_holders::break_glass};
 use crate::{
     barrier::{LogTag, MountId},
     state::records,

@@ -6,15 +6,18 @@
 //! - *sealed*: it takes part in replication, but has no keys and serves no data.
 //! - *unsealed*: it has the [`VaultKeys`] and serves requests.
 //!
-//! | subject | modules |
+//! | folder | subject |
 //! |---|---|
-//! | create a vault | `init`, `init_lock` |
-//! | join a cluster | `join` (the protocol), `joining`, `join_target`, `challenges`, `external_ca` |
-//! | unseal | `unseal`, `unseal_progress`, `auto_unseal`, `cluster_unseal`, `seal_health` |
-//! | operations that key holders approve | `share_quorum`, `rekey`, `generate_root`, `break_glass`, `verify_share` |
-//! | replace keys and seals | `root_rotation`, `seal_migration`, `seal_rewrap`, `cluster_tls_keys` |
-//! | snapshots | `snapshot`, `auto_snapshot`, `snapshot_store`, `restore`, `restore_new_node`, `restore_other_vault`, `token_key` |
-//! | lost quorum and moved nodes | `post_recovery`, `foreign_cluster`, `address_discovery` |
+//! | `init` | create a vault |
+//! | `join` | join a cluster, and admit new nodes |
+//! | `unseal` | unseal with key shares, with a seal or through another member; seal |
+//! | `keys` | the keys of an unsealed node, and their rotation |
+//! | `seals` | the auto seals: health, copies of the root key, seal migration |
+//! | `key_holders` | operations that key holders approve: rekey, root token, break-glass keys |
+//! | `cluster_tls` | certificates and keys of the cluster port |
+//! | `snapshot` | take snapshots, on request or on a schedule |
+//! | `restore` | restore a snapshot |
+//! | `recovery` | lost quorum, and members that moved |
 //!
 //! `core` uses the node through the traits [`Node`](crate::core::node::Node) and
 //! [`Membership`](crate::core::membership::Membership), and replication through
@@ -24,41 +27,20 @@
 //! the incomplete data. A node that detects damage or a forged log entry is *fenced*: it seals
 //! itself and serves no requests until an operator has repaired it.
 
-mod address_discovery;
 mod application;
-mod auto_snapshot;
-mod auto_unseal;
-mod break_glass;
 mod challenges;
-mod cluster_tls_keys;
-mod cluster_unseal;
-mod external_ca;
-mod foreign_cluster;
-mod generate_root;
+mod cluster_tls;
 mod init;
-mod init_lock;
 mod join;
-mod join_target;
-mod joining;
+mod key_holders;
 mod keys;
 mod membership;
 mod node_trait;
-mod post_recovery;
-mod rekey;
+mod recovery;
 mod restore;
-mod restore_new_node;
-mod restore_other_vault;
-mod root_rotation;
-mod seal_health;
-mod seal_migration;
-mod seal_rewrap;
-mod share_quorum;
+mod seals;
 mod snapshot;
-mod snapshot_store;
-mod token_key;
 mod unseal;
-mod unseal_progress;
-mod verify_share;
 
 #[cfg(test)]
 mod tests;
@@ -75,16 +57,15 @@ use std::{
 
 use keystead_raft::{
     ClusterParams, Consensus as _, DirectoryMember, Enrolment, Identity, PinnedKey, Replica, ReplicaConfig,
-    recovery,
 };
 use keystead_storage::DataDir;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
 
-pub use auto_unseal::Seals;
-pub use external_ca::CertificateExpiry;
-pub use join_target::JoinTarget;
+pub use cluster_tls::external_ca::CertificateExpiry;
+pub use join::target::JoinTarget;
 pub use keys::{ClusterName, VaultKeys};
+pub use unseal::auto_unseal::Seals;
 
 use crate::{
     core::Core,
@@ -145,7 +126,7 @@ pub enum StartError {
     Enrolment(#[from] keystead_raft::EnrolmentError),
     /// An interrupted recovery from lost quorum cannot be finished.
     #[error(transparent)]
-    Recovery(#[from] recovery::RecoveryError),
+    Recovery(#[from] keystead_raft::recovery::RecoveryError),
     /// The data directory cannot be used.
     #[error(transparent)]
     Storage(#[from] keystead_storage::StorageError),
@@ -169,13 +150,13 @@ pub struct VaultNode {
     /// Keys of an initialization, a join or an unseal in progress.
     /// They sign and verify replication messages, but no request can use them.
     provisional: RwLock<Option<Arc<VaultKeys>>>,
-    progress: Mutex<unseal_progress::EnteredShares>,
-    resets: Mutex<unseal_progress::ResetLimits>,
+    progress: Mutex<unseal::progress::EnteredShares>,
+    resets: Mutex<unseal::progress::ResetLimits>,
     /// Held while a snapshot is being sent. A node sends one at a time.
     snapshot_lock: Arc<tokio::sync::Mutex<()>>,
     /// Result of the latest scheduled snapshots.
-    auto_snapshots: Mutex<auto_snapshot::AutoSnapshotSummary>,
-    joining: Mutex<joining::Joining>,
+    auto_snapshots: Mutex<snapshot::auto_snapshot::AutoSnapshotSummary>,
+    joining: Mutex<join::joining::Joining>,
     /// Random id of this process. A node that contacts itself through `retry_join` recognizes it.
     process_id: String,
     /// Nodes through which this node can join a cluster, from `retry_join` or `operator raft join`.
@@ -183,10 +164,10 @@ pub struct VaultNode {
     /// Held while a request with an unseal key searches for a cluster.
     cluster_search: tokio::sync::Mutex<()>,
     challenges: challenges::ChallengeIssuer,
-    /// Issuer of the challenges for [`foreign_cluster`].
+    /// Issuer of the challenges for [`recovery::foreign_cluster`].
     epoch_challenges: challenges::ChallengeIssuer,
     /// Lets only one of several empty nodes create a vault.
-    init_lock: init_lock::InitLock,
+    init_lock: init::lock::InitLock,
     /// Expiry of the cluster port's certificates, if an external CA signed them.
     certificate_expiry: RwLock<Option<CertificateExpiry>>,
     /// Whether a TLS certificate of the API listeners is invalid or expired.
@@ -201,15 +182,15 @@ pub struct VaultNode {
     /// Start of the last test that `sys/ha/safe-to-stop` requested. It is locked during a test.
     restart_tested: tokio::sync::Mutex<Option<Instant>>,
     /// Pending change of the break-glass shares.
-    break_glass: tokio::sync::Mutex<Option<break_glass::BreakGlassOperation>>,
+    break_glass: tokio::sync::Mutex<Option<key_holders::break_glass::BreakGlassOperation>>,
     /// Pending rekey.
-    rekey: tokio::sync::Mutex<Option<rekey::Rekey>>,
+    rekey: tokio::sync::Mutex<Option<key_holders::rekey::Rekey>>,
     /// Pending generation of a root token.
-    root_token: tokio::sync::Mutex<Option<generate_root::RootTokenGeneration>>,
+    root_token: tokio::sync::Mutex<Option<key_holders::generate_root::RootTokenGeneration>>,
     /// Pending unseal of the other members.
-    cluster_unseal: Mutex<Option<cluster_unseal::PendingClusterUnseal>>,
+    cluster_unseal: Mutex<Option<unseal::cluster_unseal::PendingClusterUnseal>>,
     /// New root keys that the leader has sent. A log entry makes one of them the current root key.
-    pending_roots: root_rotation::PendingRoots,
+    pending_roots: keys::rotation::PendingRoots,
     /// Warning that this node was sealed because it missed a new root key.
     /// The next unseal removes it.
     missed_root_rotation: Mutex<Option<String>>,
@@ -222,7 +203,7 @@ pub struct VaultNode {
     /// Held during a restore.
     restoring: tokio::sync::Mutex<()>,
     /// A snapshot that is restored on this empty node once its key shares are entered.
-    stored_snapshot: Mutex<Option<restore_new_node::StoredSnapshot>>,
+    stored_snapshot: Mutex<Option<restore::new_node::StoredSnapshot>>,
     /// Held during init, unseal, seal and join.
     lifecycle: tokio::sync::Mutex<()>,
     /// The unseal in progress.
@@ -241,7 +222,7 @@ impl VaultNode {
     pub async fn start(settings: NodeSettings) -> Result<Arc<Self>, StartError> {
         init::undo_interrupted(&settings.dir)?;
         finish_interrupted_recovery(&settings.dir).await?;
-        let replacing = restore_other_vault::is_replacement_pending(&settings.dir)?;
+        let replacing = restore::other_vault::is_replacement_pending(&settings.dir)?;
         let identity = Identity::load(settings.dir.path())?.filter(|_| !replacing);
         let enrolment = match &identity {
             None => Enrolment::load_complete(settings.dir.path(), &settings.node_id)?,
@@ -252,7 +233,7 @@ impl VaultNode {
                 None
             }
         };
-        let joining = joining::Joining::new(settings.non_voter, enrolment.as_ref())
+        let joining = join::joining::Joining::new(settings.non_voter, enrolment.as_ref())
             .map_err(keystead_raft::StartError::from)?;
         let targets = settings.retry_join.clone();
         let node = Arc::new_cyclic(|me| Self {
@@ -270,8 +251,8 @@ impl VaultNode {
             auto_snapshots: Mutex::default(),
             joining: Mutex::new(joining),
             challenges: challenges::ChallengeIssuer::default(),
-            epoch_challenges: challenges::ChallengeIssuer::with_ttl(foreign_cluster::CHALLENGE_TTL),
-            init_lock: init_lock::InitLock::default(),
+            epoch_challenges: challenges::ChallengeIssuer::with_ttl(recovery::foreign_cluster::CHALLENGE_TTL),
+            init_lock: init::lock::InitLock::default(),
             certificate_expiry: RwLock::default(),
             certificate_bad: AtomicBool::new(false),
             seals_down: AtomicBool::new(false),
@@ -282,7 +263,7 @@ impl VaultNode {
             rekey: tokio::sync::Mutex::default(),
             root_token: tokio::sync::Mutex::default(),
             cluster_unseal: Mutex::default(),
-            pending_roots: root_rotation::PendingRoots::default(),
+            pending_roots: keys::rotation::PendingRoots::default(),
             missed_root_rotation: Mutex::default(),
             reloading: Mutex::default(),
             runtime: tokio::runtime::Handle::current(),
@@ -309,7 +290,7 @@ impl VaultNode {
         node.clone().spawn_address_discovery();
         node.clone().spawn_auto_unseal();
         if !node.settings.seals.all().is_empty() {
-            tokio::spawn(seal_health::check_seals_regularly(node.me.clone(), node.stopping.subscribe()));
+            tokio::spawn(seals::health::check_seals_regularly(node.me.clone(), node.stopping.subscribe()));
         }
         Ok(node)
     }
@@ -343,8 +324,8 @@ impl VaultNode {
         tokio::spawn(store_audit_hashes(Arc::downgrade(core), self.stopping.subscribe()));
         tokio::spawn(scrub(self.me.clone(), self.stopping.subscribe()));
         tokio::spawn(restore::collect_garbage(self.me.clone(), self.stopping.subscribe()));
-        tokio::spawn(auto_snapshot::run_schedules(self.me.clone(), self.stopping.subscribe()));
-        tokio::spawn(cluster_tls_keys::maintain_keys(self.me.clone(), self.stopping.subscribe()));
+        tokio::spawn(snapshot::auto_snapshot::run_schedules(self.me.clone(), self.stopping.subscribe()));
+        tokio::spawn(cluster_tls::maintain_keys(self.me.clone(), self.stopping.subscribe()));
     }
 
     /// Why this node stopped itself (is fenced), such as damaged data. `None` if it is not fenced.
@@ -513,11 +494,11 @@ fn feature_level() -> u32 {
 
 /// Finishes a recovery from lost quorum that a crash interrupted.
 async fn finish_interrupted_recovery(dir: &Arc<DataDir>) -> Result<(), StartError> {
-    if !recovery::is_pending(dir.path()) {
+    if !keystead_raft::recovery::is_pending(dir.path()) {
         return Ok(());
     }
     let dir = dir.clone();
-    let finished = tokio::task::spawn_blocking(move || recovery::finish(&dir)).await;
+    let finished = tokio::task::spawn_blocking(move || keystead_raft::recovery::finish(&dir)).await;
     let finished = finished
         .map_err(|e| StartError::Io { context: "recovering".into(), source: std::io::Error::other(e) })?;
     if finished?.is_some() {

@@ -10,7 +10,7 @@ use keystead_raft::{BoxFuture, Consensus, Replica};
 use keystead_storage::{LogEngineName, SpaceLevel, units};
 use serde_json::{Map, Value};
 
-use super::{VaultNode, root_rotation::KeyringChange};
+use super::{VaultNode, keys::rotation::KeyringChange};
 use crate::{
     core::{
         VERSION,
@@ -22,8 +22,6 @@ use crate::{
         },
     },
     logical::{error::ApiError, response::Download},
-};
-use crate::{
     seal::{SealConfig, SealKind},
     secret::SecretString,
     token::Unsealed,

@@ -15,9 +15,9 @@ use crate::{
         request::{Operation, Request},
         response::ResponseBody,
     },
-    node::{
+    node::snapshot::{
         auto_snapshot::{SnapshotsInProgress, VerifyError},
-        snapshot_store::SnapshotStore,
+        store::SnapshotStore,
     },
 };
 

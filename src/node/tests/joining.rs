@@ -11,7 +11,7 @@ use tokio::{
 use super::*;
 use crate::{
     core::node::JoinRequest,
-    node::joining::{JOIN_RETRY_INTERVAL, MAX_TARGETS},
+    node::join::joining::{JOIN_RETRY_INTERVAL, MAX_TARGETS},
 };
 
 async fn join(node: &VaultNode, address: String) -> Result<bool, ApiError> {

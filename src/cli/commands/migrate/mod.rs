@@ -29,13 +29,17 @@ use futures_util::{Stream, TryStreamExt as _, stream};
 use keystead_tls::ClientTls;
 use zeroize::Zeroizing;
 
-use super::operator::snapshot::ProgressDisplay;
-use crate::cli::flags::{Flag, Kind};
-use crate::cli::request_error::RequestError;
-use crate::cli::settings::ConnectionSettings;
-use crate::cli::ui::Ui;
-use crate::cli::{Command, Invocation, Outcome, RequestMode};
-use crate::client::{Address, Cause, Client, ClientConfig, Scheme, Token};
+use super::operator::raft::snapshot::ProgressDisplay;
+use crate::{
+    cli::{
+        Command, Invocation, Outcome, RequestMode,
+        flags::{Flag, Kind},
+        request_error::RequestError,
+        settings::ConnectionSettings,
+        ui::Ui,
+    },
+    client::{Address, Cause, Client, ClientConfig, Scheme, Token},
+};
 use api::Api;
 use report::Report;
 use selection::Selection;

@@ -1,23 +1,16 @@
 //! `operator`: initializes, unseals, backs up and repairs a cluster, and manages its members.
 
-mod autopilot;
 mod break_glass;
-mod cluster_keys;
 mod cluster_unseal;
 mod diagnose;
 mod drill;
-mod drill_page;
 mod generate_root;
 mod init;
 mod key_status;
 mod members;
-mod raft;
-mod rebuild;
-mod recover;
+pub mod raft;
 mod rekey;
-mod restore;
 mod seal;
-pub mod snapshot;
 mod step_down;
 mod unseal;
 mod verify_share;
@@ -25,6 +18,7 @@ mod verify_share;
 use serde_json::{Value, json};
 use zeroize::Zeroizing;
 
+use self::raft::{autopilot, cluster_keys, rebuild, recover, restore, snapshot};
 use crate::cli::request_error::RequestError;
 use crate::cli::ui::wrap;
 use crate::cli::{Command, Invocation};

@@ -1,0 +1,249 @@
+//! `operator raft snapshot restore`.
+
+use std::{
+    fs::File,
+    io::{IsTerminal as _, Write as _},
+    path::{Path, PathBuf},
+    time::{Duration, Instant},
+};
+
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use http::{HeaderName, HeaderValue};
+use parking_lot::Mutex;
+use serde_json::Value;
+use zeroize::Zeroizing;
+
+use super::{
+    expect_arg_count,
+    snapshot::{SaveError, read_keys, recover_root_key, save_to, seal_config},
+};
+use crate::{
+    api::SNAPSHOT_ROOT_HEADER,
+    backup::read_meta,
+    cli::{
+        Invocation, Outcome, RequestMode,
+        confirm::YES,
+        flags::{Flag, Kind},
+        session::Session,
+    },
+    logical::time::rfc3339,
+};
+
+/// Flags of `operator raft snapshot restore`.
+pub const FLAGS: &[Flag] = &[
+    Flag::new("force", Kind::Bool, "Also accept a snapshot of another vault."),
+    Flag::new("revoke-tokens", Kind::Bool, "Revoke all tokens, including those in the snapshot."),
+    Flag::new(
+        "shares",
+        Kind::Bool,
+        "Decrypt the snapshot with the unseal keys of its time. Enter them at the prompt, after FILE, or with - on stdin.",
+    ),
+    Flag::new("no-backup", Kind::Bool, "Do not save a snapshot of the current data first."),
+    YES,
+];
+
+/// Runs `operator raft snapshot restore`, which replaces the data of a cluster by a snapshot.
+pub fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
+    let shares = invocation.flags.bool("shares");
+    if invocation.args.is_empty() || (!shares && invocation.args.len() > 1) {
+        expect_arg_count(invocation, &[1], "1")?;
+    }
+    let path = PathBuf::from(invocation.args[0].trim());
+    if let Err(error) = File::open(&path) {
+        invocation.ui.error(&format!("Error opening snapshot file {}: {error}", path.display()));
+        return Err(2);
+    }
+    let target = match invocation.flags.bool("force") {
+        true => "sys/storage/raft/snapshot-force",
+        false => "sys/storage/raft/snapshot",
+    };
+    let query: &[(&str, &str)] = match invocation.flags.bool("revoke-tokens") {
+        true => &[("revoke_tokens", "true")],
+        false => &[],
+    };
+    let session = invocation.session()?;
+    let replaces_state = replaces_state(invocation, &session);
+    let backup = if replaces_state { back_up(invocation, &session, &path)? } else { None };
+    let root = if shares { Some(root_header(invocation)?) } else { None };
+    let response =
+        session.upload(target, query, &path, root, upload_progress(std::io::stderr().is_terminal()));
+    invocation.ui.progress("");
+    if let Err(error) = response {
+        match backup {
+            Some(backup) if changed_nothing(error.status()) => drop(std::fs::remove_file(backup)),
+            Some(backup) => invocation.ui.warn(&format!("The previous data are in {}.", backup.display())),
+            None => {}
+        }
+        return Err(invocation.report_api_error("Error installing the snapshot", &error));
+    }
+    if let Some(backup) = backup {
+        let text = format!("Saved the previous data in {}.", backup.display());
+        invocation.ui.error_plain(&text);
+    }
+    if awaits_unseal_keys(invocation, &session) {
+        let program = invocation.program.command();
+        invocation.ui.error_plain(&format!(
+            "The node restores the snapshot after you enter its unseal keys with `{program} operator unseal`. Then enter them on the other nodes."
+        ));
+    }
+    if replaces_state {
+        wait_for_auto_unseal(invocation, &session)?;
+    }
+    warn_about_invalid_token(invocation, &session);
+    Ok(0)
+}
+
+/// Whether the status of a failed restore proves that the data are unchanged.
+/// 409 means that the outcome is unknown.
+fn changed_nothing(status: Option<u16>) -> bool {
+    status.is_some_and(|status| status < 500 && status != 409)
+}
+
+/// Waits while a single node restores the snapshot of another vault and unseals itself.
+fn wait_for_auto_unseal(invocation: &mut Invocation<'_, '_>, session: &Session) -> Result<(), i32> {
+    const TIMEOUT: Duration = Duration::from_secs(600);
+    let deadline = Instant::now() + TIMEOUT;
+    let is_restoring = |status: Value| status["recovery_seal"] == true && status["sealed"] == true;
+    while seal_status(invocation, session).is_some_and(is_restoring) {
+        if Instant::now() > deadline {
+            invocation.ui.error("The node has the snapshot, but is still sealed. Its log has the reason.");
+            return Err(2);
+        }
+        std::thread::sleep(Duration::from_millis(100));
+    }
+    Ok(())
+}
+
+/// Whether the restore replaces existing data, because the node is initialized and unsealed.
+fn replaces_state(invocation: &Invocation<'_, '_>, session: &Session) -> bool {
+    seal_status(invocation, session)
+        .is_some_and(|status| status["initialized"] == true && status["sealed"] == false)
+}
+
+/// Whether the node stores the snapshot until its unseal keys are entered.
+fn awaits_unseal_keys(invocation: &Invocation<'_, '_>, session: &Session) -> bool {
+    seal_status(invocation, session)
+        .is_some_and(|status| status["type"] == "shamir" && status["sealed"] == true)
+}
+
+fn seal_status(invocation: &Invocation<'_, '_>, session: &Session) -> Option<Value> {
+    if invocation.request_mode != RequestMode::Send {
+        return None;
+    }
+    serde_json::from_slice(&session.preflight("sys/seal-status").ok()?.body).ok()
+}
+
+/// Asks for confirmation, and saves a snapshot of the current data in the working directory.
+/// Returns its path, or `None` without a backup.
+fn back_up(
+    invocation: &mut Invocation<'_, '_>,
+    session: &Session,
+    path: &Path,
+) -> Result<Option<PathBuf>, i32> {
+    // The server reports the problem with an invalid file.
+    let Some(meta) = File::open(path).ok().and_then(|file| read_meta(file).ok()) else { return Ok(None) };
+    let now = rfc3339(keystead_raft::wall_ms());
+    let flags = &invocation.flags;
+    let tokens = match (flags.bool("revoke-tokens"), flags.bool("force")) {
+        (true, _) => "All tokens become invalid.",
+        (false, true) => "Tokens that are not in the snapshot become invalid.",
+        (false, false) => "Tokens created since then become invalid.",
+    };
+    let then = second(&rfc3339(meta.keystead.created_ms));
+    invocation
+        .confirm(&format!("This replaces the data of {} with those of {then}. {tokens}", second(&now)))?;
+    if invocation.flags.bool("no-backup") {
+        return Ok(None);
+    }
+    let backup = backup_path(&std::env::current_dir().unwrap_or_default(), &now);
+    let why = match save_to(invocation.ui, session, &backup) {
+        Ok(()) => return Ok(Some(backup)),
+        Err(SaveError::File(text)) => text,
+        Err(SaveError::Api(error)) => error.to_string(),
+    };
+    invocation.ui.warn(&format!("Cannot save the current data before the restore: {why}"));
+    invocation.confirm("Without a snapshot of the current data, the restore cannot be undone.")?;
+    Ok(None)
+}
+
+/// Returns an unused path for a backup that is made at `now`.
+/// An earlier backup may be the file to restore.
+fn backup_path(directory: &Path, now: &str) -> PathBuf {
+    let time = now.get(..19).unwrap_or(now).replace([':', '-'], "");
+    let names = std::iter::once(format!("before-restore-{time}Z.snap"));
+    let mut names = names.chain((2_u32..).map(|n| format!("before-restore-{time}Z-{n}.snap")));
+    names.find_map(|name| Some(directory.join(name)).filter(|path| !path.exists())).unwrap_or_default()
+}
+
+/// Formats an RFC 3339 time without fractions of a second.
+fn second(time: &str) -> String {
+    format!("{} UTC", time.get(..19).unwrap_or(time).replace('T', " "))
+}
+
+/// Explains how to get a new token, if the restore made the current one invalid.
+fn warn_about_invalid_token(invocation: &mut Invocation<'_, '_>, session: &Session) {
+    let refused = session.token().is_some()
+        && session.preflight("auth/token/lookup-self").is_err_and(|error| error.status() == Some(403));
+    if refused {
+        let program = invocation.program.command();
+        let text = match invocation.flags.bool("revoke-tokens") {
+            false if invocation.flags.bool("force") => {
+                "Your token is invalid now. Log in with a token or a password of the restored vault."
+                    .to_owned()
+            }
+            false => "Your token is invalid now. Log in again.".to_owned(),
+            true => format!(
+                "All tokens are invalid now. To create a root token, set enable_unauthenticated_access = [\"generate-root\"] at the top level of the configuration file of every server, restart and unseal the servers, and run `{program} operator generate-root -init`. Remove the option afterwards."
+            ),
+        };
+        invocation.ui.warn(&text);
+    }
+}
+
+/// Returns a callback that shows the progress of the upload on a terminal.
+fn upload_progress(terminal: bool) -> impl Fn(u64) + Send + Sync + 'static {
+    const OFTEN: Duration = Duration::from_millis(200);
+    let last_shown = Mutex::new(None::<Instant>);
+    move |bytes| {
+        let mut last_shown = last_shown.lock();
+        if terminal && last_shown.is_none_or(|at| at.elapsed() >= OFTEN) {
+            *last_shown = Some(Instant::now());
+            let mib = bytes as f64 / f64::from(1 << 20);
+            // A failure to show the progress has no consequences.
+            drop(write!(std::io::stderr(), "\r\x1b[KSent {mib:.1} MiB. The cluster then restores the data"));
+        }
+    }
+}
+
+/// Returns the header with the root key of the snapshot. The key shares are not sent.
+fn root_header(invocation: &mut Invocation<'_, '_>) -> Result<(HeaderName, HeaderValue), i32> {
+    let (_, keys) = read_keys(invocation)?;
+    let config = seal_config(invocation, &keys)?;
+    let root = recover_root_key(invocation, &config)?;
+    let text = Zeroizing::new(STANDARD.encode(root.expose()));
+    let mut value = HeaderValue::from_str(&text)
+        .map_err(|error| invocation.fail(&format!("The root key cannot be sent: {error}")))?;
+    value.set_sensitive(true);
+    Ok((HeaderName::from_static(SNAPSHOT_ROOT_HEADER), value))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn backup_does_not_replace_an_earlier_one() {
+        let dir = tempfile::tempdir().unwrap();
+        let now = "2026-12-24T02:26:31.5Z";
+        let first = backup_path(dir.path(), now);
+        assert_eq!(first, dir.path().join("before-restore-20261224T022631Z.snap"));
+        std::fs::write(&first, "").unwrap();
+        assert_eq!(backup_path(dir.path(), now), dir.path().join("before-restore-20261224T022631Z-2.snap"));
+    }
+
+    #[test]
+    fn backup_is_kept_if_the_outcome_is_unknown() {
+        assert!(changed_nothing(Some(400)));
+        assert!([Some(409), Some(503), None].into_iter().all(|status| !changed_nothing(status)));
+    }
+}

@@ -1,0 +1,292 @@
+//! The protocol by which a new node joins a cluster: its messages, and the leader's side.
+//! [`joining`] is the side of the new node.
+//!
+//! 1. A node without a cluster requests a challenge from every `retry_join` address. The response
+//!    contains the seal configuration, so that the node can check key shares or use its seals.
+//! 2. With the root key it answers a fresh challenge. The answer contains a certificate request and
+//!    a MAC under `K_join`.
+//! 3. The leader adds the node to the directory and replies with its certificate. The reply has a
+//!    MAC over both messages, which the node verifies before it stores anything.
+//!
+//! Neither side decrypts data of the other one before the MAC is verified.
+//! A challenge is valid once, for a minute.
+
+pub(super) mod joining;
+pub(super) mod target;
+
+use std::time::Instant;
+
+use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
+use keystead_limits::LogRateLimiter;
+use keystead_raft::{ClusterParams, Consensus as _, DirectoryMember, PinnedKey, Replica};
+use keystead_tls::{ClusterId, PeerName};
+use serde_json::{Map, Value, json};
+use sha2::{Digest as _, Sha256};
+
+use super::{VaultKeys, VaultNode, cluster_tls::external_ca, membership::membership_error};
+use crate::{barrier::Mac, logical::error::ApiError, state::records};
+
+const ANSWER_TAG: &str = "keystead/v1/join-answer";
+const REPLY_TAG: &str = "keystead/v1/join-reply";
+
+/// Fields of a join request ("answer" to a challenge) that its MAC covers.
+pub(super) struct Answer<'a> {
+    pub challenge: &'a [u8],
+    pub leader_id: &'a str,
+    pub node_id: &'a str,
+    pub raft_id: u64,
+    pub csr: &'a [u8],
+    /// Certificate of an external CA. Empty if the leader has to sign one.
+    pub certificate: &'a [u8],
+    pub cluster_addr: &'a str,
+    pub api_addr: &'a str,
+    pub non_voter: bool,
+    pub feature_level: u32,
+}
+
+impl Answer<'_> {
+    pub fn mac(&self, keys: &VaultKeys) -> Mac {
+        keys.join_mac(
+            ANSWER_TAG,
+            &[
+                self.challenge,
+                self.leader_id.as_bytes(),
+                self.node_id.as_bytes(),
+                &self.raft_id.to_be_bytes(),
+                &Sha256::digest(self.csr),
+                &Sha256::digest(self.certificate),
+                self.cluster_addr.as_bytes(),
+                self.api_addr.as_bytes(),
+                &[u8::from(self.non_voter)],
+                &self.feature_level.to_be_bytes(),
+            ],
+        )
+    }
+}
+
+/// Fields of the leader's reply that its MAC covers.
+pub(super) struct Reply<'a> {
+    pub challenge: &'a [u8],
+    pub answer_mac: &'a [u8],
+    pub certificate: &'a [u8],
+    pub ca_certificate: &'a [u8],
+    pub directory: &'a [u8],
+    pub params: &'a [u8],
+}
+
+impl Reply<'_> {
+    pub fn mac(&self, keys: &VaultKeys) -> Mac {
+        let parts = [
+            self.challenge,
+            self.answer_mac,
+            self.certificate,
+            self.ca_certificate,
+            self.directory,
+            self.params,
+        ];
+        keys.join_mac(REPLY_TAG, &parts)
+    }
+}
+
+/// Returns a text field of a message.
+pub(super) fn text<'a>(map: &'a Map<String, Value>, name: &str) -> Option<&'a str> {
+    map.get(name)?.as_str()
+}
+
+/// Returns a field of a message that is encoded in base64.
+pub(super) fn bytes(map: &Map<String, Value>, name: &str) -> Option<Vec<u8>> {
+    BASE64.decode(text(map, name)?).ok()
+}
+
+fn encode_params(params: &ClusterParams) -> Vec<u8> {
+    [params.heartbeat_ms, params.election_min_ms, params.election_max_ms, params.max_entry_size]
+        .iter()
+        .flat_map(|value| value.to_be_bytes())
+        .collect()
+}
+
+pub(super) fn decode_params(bytes: &[u8]) -> Option<ClusterParams> {
+    let mut values = bytes.chunks_exact(8).map(|c| u64::from_be_bytes(c.try_into().unwrap_or_default()));
+    let params = ClusterParams {
+        heartbeat_ms: values.next()?,
+        election_min_ms: values.next()?,
+        election_max_ms: values.next()?,
+        max_entry_size: values.next()?,
+    };
+    (bytes.len() == 32).then_some(params)
+}
+
+impl VaultNode {
+    /// Returns a random challenge and the seal configuration to a node that wants to join.
+    pub(super) async fn issue_challenge(&self) -> Result<Map<String, Value>, ApiError> {
+        let replica = self.replica().ok_or(ApiError::Sealed)?;
+        let keys = self.keys.read().clone().ok_or(ApiError::Sealed)?;
+        let config = self.seal_configs()?.pop().ok_or(ApiError::Sealed)?;
+        // A holder of break-glass keys who can reach this port must not get the data while a seal
+        // works.
+        let config = config.for_joining_node(!self.settings.seals.can_open(&config), keys.root());
+        metrics::counter!("keystead_join_challenges").increment(1);
+        let data = json!({
+            "challenge": BASE64.encode(self.challenges.issue(Instant::now())),
+            "seal_config": BASE64.encode(config.encode()),
+            "leader_id": format!("{:016x}", replica.raft_id()),
+            "cluster_id": hex::encode(replica.directory().cluster_id),
+        });
+        Ok(data.as_object().cloned().unwrap_or_default())
+    }
+
+    /// Verifies that a new node has the root key (its answer to a challenge), and adds it.
+    pub(super) async fn verify_join_answer(
+        &self,
+        body: Map<String, Value>,
+    ) -> Result<Map<String, Value>, ApiError> {
+        let replica = self.replica().ok_or(ApiError::Sealed)?;
+        let keys = self.keys.read().clone().ok_or(ApiError::Sealed)?;
+        let invalid = || ApiError::invalid("invalid answer given");
+        let challenge: [u8; 32] =
+            bytes(&body, "challenge").and_then(|c| c.try_into().ok()).ok_or_else(invalid)?;
+        // Another leader may have issued the challenge, or it has expired. A new attempt helps, so
+        // this is not a 400.
+        let unknown = || ApiError::Busy("the challenge is unknown or expired; request another one".into());
+        if !self.challenges.is_valid(&challenge, Instant::now()) {
+            return Err(unknown());
+        }
+        let field = |name| text(&body, name).ok_or_else(invalid);
+        let (node_id, cluster_addr, api_addr) =
+            (field("server_id")?, field("cluster_addr")?, field("api_addr")?);
+        let raft_id = u64::from_str_radix(field("raft_id")?, 16).map_err(|_| invalid())?;
+        let csr = bytes(&body, "csr").ok_or_else(invalid)?;
+        let external_certificate = bytes(&body, "certificate").ok_or_else(invalid)?;
+        let mac = bytes(&body, "mac").ok_or_else(invalid)?;
+        let non_voter = body.get("non_voter").and_then(Value::as_bool).unwrap_or(false);
+        let level = |value: &Value| value.as_u64().and_then(|level| u32::try_from(level).ok());
+        let feature_level = body.get("feature_level").and_then(level).ok_or_else(invalid)?;
+        // Older releases do not send this field. The MAC does not cover it, but the handshake
+        // repeats it.
+        let oldest_level = body.get("oldest_level").map_or(Some(1), level).ok_or_else(invalid)?;
+        let plausible = !node_id.is_empty()
+            && node_id.len() <= keystead_tls::NODE_ID_MAX_BYTES
+            && cluster_addr.len() <= 512
+            && api_addr.len() <= 512;
+        let leader_id = format!("{:016x}", replica.raft_id());
+        let answer = Answer {
+            challenge: &challenge,
+            leader_id: &leader_id,
+            node_id,
+            raft_id,
+            csr: &csr,
+            certificate: &external_certificate,
+            cluster_addr,
+            api_addr,
+            non_voter,
+            feature_level,
+        };
+        if !plausible || !answer.mac(&keys).verify(&mac) {
+            metrics::counter!("keystead_join_false_answers").increment(1);
+            static LOG_LIMIT: LogRateLimiter = LogRateLimiter::new();
+            if let Some(times) = LOG_LIMIT.check() {
+                tracing::warn!(times, "join requests with a wrong MAC were refused");
+            }
+            return Err(invalid());
+        }
+        if !self.challenges.use_up(&challenge, Instant::now()) {
+            return Err(unknown());
+        }
+        let authority = self.cluster_authority(&keys)?;
+        let cluster_id = replica.directory().cluster_id;
+        if matches!(&authority, records::ClusterAuthority::BuiltIn { ca, .. } if ca.cluster_id().0 != cluster_id)
+        {
+            return Err(ApiError::Busy("the recovered cluster has no CA yet; try again in a moment".into()));
+        }
+        let judged = replica.directory().check_release(feature_level, oldest_level);
+        judged.map_err(|refusal| ApiError::invalid(refusal.to_string()))?;
+        admit(&replica, &keys, &authority, &answer, &mac).await
+    }
+
+    /// Returns the CA that signs the TLS certificates of the cluster port.
+    /// After a recovery from lost quorum it is the CA of the old cluster, until a new one is
+    /// written.
+    pub(super) fn cluster_authority(&self, keys: &VaultKeys) -> Result<records::ClusterAuthority, ApiError> {
+        let replica = self.replica().ok_or(ApiError::Sealed)?;
+        let key = records::cluster_ca_key(keys.barrier())?;
+        let record = replica
+            .state()
+            .get(&key)
+            .map_err(|e| ApiError::internal("reading the cluster CA", &e))?
+            .ok_or_else(|| ApiError::internal("reading the cluster CA", &"it is missing"))?;
+        records::open_cluster_ca(keys.barrier(), &key, &record.value)
+    }
+}
+
+/// Adds a node that has proved that it has the root key. Returns the leader's reply to it.
+async fn admit(
+    replica: &Replica,
+    keys: &VaultKeys,
+    authority: &records::ClusterAuthority,
+    answer: &Answer<'_>,
+    answer_mac: &[u8],
+) -> Result<Map<String, Value>, ApiError> {
+    let (member, certificate) = certify_member(replica, authority, answer)?;
+    let directory = replica.members.admit(member).await.map_err(membership_error)?;
+    tracing::info!(node_id = answer.node_id, "a node joined the cluster");
+    let directory = directory.encode(|signed| Ok::<_, ApiError>(keys.directory_mac(signed)))?;
+    let params = encode_params(&replica.params());
+    let ca_certificate = authority.cert_der();
+    let reply = Reply {
+        challenge: answer.challenge,
+        answer_mac,
+        certificate: &certificate,
+        ca_certificate,
+        directory: &directory,
+        params: &params,
+    };
+    let data = json!({
+        "certificate": BASE64.encode(&certificate),
+        "ca_certificate": BASE64.encode(ca_certificate),
+        "directory": BASE64.encode(&directory),
+        "params": BASE64.encode(&params),
+        "mac": BASE64.encode(reply.mac(keys).finish()),
+    });
+    Ok(data.as_object().cloned().unwrap_or_default())
+}
+
+/// Creates the certificate and the directory entry of a new member.
+fn certify_member(
+    replica: &Replica,
+    authority: &records::ClusterAuthority,
+    answer: &Answer<'_>,
+) -> Result<(DirectoryMember, Vec<u8>), ApiError> {
+    let known = replica.directory();
+    let (node_id, raft_id) = (answer.node_id.to_owned(), answer.raft_id);
+    let name = PeerName { cluster_id: ClusterId(known.cluster_id), node_id: node_id.clone(), raft_id };
+    let certificate = external_ca::certify(authority, answer.csr, answer.certificate, &name)?;
+    let identity = keystead_tls::peer_identity(&certificate);
+    let spki_sha256 = identity.map_err(|_| ApiError::invalid("invalid answer given"))?.spki_sha256;
+    let by = known.authorities.iter().find(|by| by.cert_der == authority.cert_der());
+    let since_ms = replica.cluster_time_ms();
+    let member = DirectoryMember {
+        raft_id,
+        node_id,
+        key: PinnedKey { spki_sha256, ca_number: by.map_or(0, |by| by.number), since_ms },
+        next_key: None,
+        cluster_addr: answer.cluster_addr.to_owned(),
+        api_addr: answer.api_addr.to_owned(),
+        voter: !answer.non_voter,
+        feature_level: answer.feature_level,
+        joined_ms: since_ms,
+    };
+    Ok((member, certificate))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cluster_parameters_are_encoded_and_decoded() {
+        let params = ClusterParams::scaled(2, 1 << 20);
+        assert_eq!(decode_params(&encode_params(&params)), Some(params));
+        assert_eq!(decode_params(&[0; 31]), None);
+        assert_eq!(decode_params(&[0; 40]), None);
+    }
+}

@@ -1,0 +1,65 @@
+//! Finds the new addresses of members that moved.
+//!
+//! While a member is unreachable, this node asks the nodes at all `retry_join` addresses for their
+//! ids and cluster addresses. The responses are only hints: the TLS handshake verifies the
+//! identity.
+
+use std::{sync::Arc, time::Duration};
+
+use futures_util::future::join_all;
+use serde_json::{Map, Value};
+
+use crate::node::{JoinTarget, VaultNode, sleep_while_running};
+
+/// Time between two rounds of requests.
+const ROUND_INTERVAL: Duration = Duration::from_secs(2);
+/// Timeout of one request.
+const TIMEOUT: Duration = Duration::from_secs(2);
+/// API path at which a node returns its cluster address.
+pub(in crate::node) const PATH: &str = "/v1/sys/storage/raft/bootstrap/address";
+
+impl VaultNode {
+    /// Starts the task that searches for the addresses of unreachable members.
+    pub(in crate::node) fn spawn_address_discovery(self: Arc<Self>) {
+        let node = Arc::downgrade(&self);
+        let mut stopping = self.stopping.subscribe();
+        drop(self);
+        tokio::spawn(async move {
+            loop {
+                if !sleep_while_running(&mut stopping, ROUND_INTERVAL).await {
+                    return;
+                }
+                let Some(node) = node.upgrade() else { return };
+                let Some(replica) = node.replica().filter(|replica| replica.members.has_silent_members())
+                else {
+                    continue;
+                };
+                let targets = node.targets.read().clone();
+                drop(node);
+                let answers = join_all(targets.iter().map(|target| address_of(target))).await;
+                let others = answers.into_iter().flatten().filter(|(id, _)| *id != replica.raft_id());
+                for (raft_id, address) in others {
+                    replica.hint_address(raft_id, address);
+                }
+            }
+        });
+    }
+
+    /// Returns the cluster address and Raft id of this node, for members that lost its address.
+    /// Handles `sys/storage/raft/bootstrap/address`. The response also has the random id of this
+    /// process.
+    pub(in crate::node) fn own_address(&self) -> Map<String, Value> {
+        let mut answer = Map::from_iter([("process_id".to_owned(), self.process_id.as_str().into())]);
+        if let Some(replica) = self.replica() {
+            answer.insert("cluster_addr".to_owned(), self.settings.cluster_addr.as_str().into());
+            answer.insert("raft_id".to_owned(), format!("{:016x}", replica.raft_id()).into());
+        }
+        answer
+    }
+}
+
+async fn address_of(target: &JoinTarget) -> Option<(u64, String)> {
+    let body: Value = target.request_json("GET", PATH, None, TIMEOUT).await?;
+    let raft_id = u64::from_str_radix(body.get("raft_id")?.as_str()?, 16).ok()?;
+    Some((raft_id, body.get("cluster_addr")?.as_str()?.to_owned()))
+}
