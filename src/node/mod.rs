@@ -65,7 +65,7 @@ use tokio::sync::watch;
 pub use cluster_tls::external_ca::CertificateExpiry;
 pub use join::target::JoinTarget;
 pub use keys::{ClusterName, VaultKeys};
-pub use unseal::auto_unseal::Seals;
+pub use seals::Seals;
 
 use crate::{
     core::Core,

@@ -61,6 +61,20 @@ pub(super) async fn maintain_keys(node: Weak<VaultNode>, mut stopping: watch::Re
 }
 
 impl VaultNode {
+    /// Returns the CA that signs the TLS certificates of the cluster port.
+    /// After a recovery from lost quorum it is the CA of the old cluster, until a new one is
+    /// written.
+    pub(super) fn cluster_authority(&self, keys: &VaultKeys) -> Result<ClusterAuthority, ApiError> {
+        let replica = self.replica().ok_or(ApiError::Sealed)?;
+        let key = records::cluster_ca_key(keys.barrier())?;
+        let record = replica
+            .state()
+            .get(&key)
+            .map_err(|e| ApiError::internal("reading the cluster CA", &e))?
+            .ok_or_else(|| ApiError::internal("reading the cluster CA", &"it is missing"))?;
+        records::open_cluster_ca(keys.barrier(), &key, &record.value)
+    }
+
     async fn maintain_own_key(
         &self,
         replica: &Replica,

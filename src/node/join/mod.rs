@@ -202,20 +202,6 @@ impl VaultNode {
         judged.map_err(|refusal| ApiError::invalid(refusal.to_string()))?;
         admit(&replica, &keys, &authority, &answer, &mac).await
     }
-
-    /// Returns the CA that signs the TLS certificates of the cluster port.
-    /// After a recovery from lost quorum it is the CA of the old cluster, until a new one is
-    /// written.
-    pub(super) fn cluster_authority(&self, keys: &VaultKeys) -> Result<records::ClusterAuthority, ApiError> {
-        let replica = self.replica().ok_or(ApiError::Sealed)?;
-        let key = records::cluster_ca_key(keys.barrier())?;
-        let record = replica
-            .state()
-            .get(&key)
-            .map_err(|e| ApiError::internal("reading the cluster CA", &e))?
-            .ok_or_else(|| ApiError::internal("reading the cluster CA", &"it is missing"))?;
-        records::open_cluster_ca(keys.barrier(), &key, &record.value)
-    }
 }
 
 /// Adds a node that has proved that it has the root key. Returns the leader's reply to it.

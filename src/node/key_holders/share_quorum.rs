@@ -2,14 +2,13 @@
 //!
 //! The state is kept in memory on the leader. It is lost when another node becomes the leader.
 
-use keystead_storage::Version;
 use subtle::ConstantTimeEq as _;
 
 use crate::{
     logical::{error::ApiError, uuid},
-    node::{VaultNode, unseal::progress},
+    node::unseal::progress,
     seal::{SealConfig, Share, SharePoint, ShareSet},
-    secret::{RootKey, SecretString},
+    secret::SecretString,
 };
 
 /// The kind of key holders who approve an operation.
@@ -216,18 +215,6 @@ impl ShareQuorum {
             self.forget_shares();
             ApiError::invalid(format!("{} aborted: {error}; enter the shares again", self.what))
         })
-    }
-}
-
-impl VaultNode {
-    /// Returns the current seal configuration and the version of its record.
-    /// Verifies it with the root key.
-    pub(in crate::node) fn current_seal_config(
-        &self,
-        root: &RootKey,
-    ) -> Result<(SealConfig, Version), ApiError> {
-        let found = self.signed_config(root);
-        found.map_err(|e| ApiError::internal("reading the seal configuration", &e))?.ok_or(ApiError::Sealed)
     }
 }
 

@@ -140,7 +140,7 @@ impl VaultNode {
         };
         let opened = config.unwrap_root_with_seal(&**seal, entry).await;
         // The keys of the old and the new seal can have the same id, such as on two transit servers.
-        if opened.is_err() && self.ask_predecessor(seal.name(), &config).await.is_some() {
+        if opened.is_err() && self.settings.seals.ask_predecessor(seal.name(), &config).await.is_some() {
             return Ok(rewrap().await);
         }
         match opened {
