@@ -1,26 +1,15 @@
 //! Implements the trait with which the Raft code calls the vault.
 
-use std::sync::{Arc, atomic::Ordering};
-
 use bytes::Bytes;
 use keystead_raft::{Application, BoxFuture, Consensus as _, Peer, TagCheck};
 use keystead_storage::{FolderKey, RecordKey};
 use zeroize::Zeroizing;
 
-use super::{VaultKeys, VaultNode, key_holders::break_glass};
+use super::{VaultNode, key_holders::break_glass};
 use crate::{
     barrier::{LogTag, MountId},
     state::records,
 };
-
-impl VaultNode {
-    /// Returns the keys that sign replication messages.
-    /// These are the keys of the unsealed node, or of an initialization, join or unseal in
-    /// progress.
-    fn signing_keys(&self) -> Option<Arc<VaultKeys>> {
-        self.keys.read().clone().or_else(|| self.provisional.read().clone())
-    }
-}
 
 /// Replaces file paths in `text`.
 /// Clients without a token may read the result; the log contains the paths.
@@ -38,19 +27,19 @@ fn without_paths(text: &str) -> String {
 
 impl Application for VaultNode {
     fn is_unsealed(&self) -> bool {
-        self.keys.read().is_some() || self.provisional.read().is_some()
+        self.keys.signing().is_some()
     }
 
     fn is_certificate_bad(&self) -> bool {
-        self.certificate_bad.load(Ordering::Relaxed)
+        self.readiness.is_certificate_bad()
     }
 
     fn are_seals_down(&self) -> bool {
-        self.seals_down.load(Ordering::Relaxed)
+        self.readiness.are_seals_down()
     }
 
     fn is_configuration_bad(&self) -> bool {
-        self.configuration_bad.load(Ordering::Relaxed)
+        self.readiness.is_configuration_bad()
     }
 
     fn check_restart_readiness(&self) -> BoxFuture<'_, ()> {
@@ -58,16 +47,16 @@ impl Application for VaultNode {
     }
 
     fn log_key_term(&self) -> Option<u32> {
-        self.signing_keys().map(|keys| keys.barrier().key_term())
+        self.keys.signing().map(|keys| keys.barrier().key_term())
     }
 
     fn sign_entry(&self, key_term: u32, signed: &[u8]) -> Option<[u8; 32]> {
-        let tag = self.signing_keys()?.barrier().log_tag(signed);
+        let tag = self.keys.signing()?.barrier().log_tag(signed);
         (tag.key_term == key_term).then_some(tag.mac)
     }
 
     fn verify_entry(&self, key_term: u32, signed: &[u8], tag: &[u8; 32]) -> TagCheck {
-        let Some(keys) = self.signing_keys() else { return TagCheck::Sealed };
+        let Some(keys) = self.keys.signing() else { return TagCheck::Sealed };
         match keys.barrier().verify_log_tag(signed, &LogTag { key_term, mac: *tag }) {
             Ok(()) => TagCheck::Valid,
             Err(_) => TagCheck::Invalid,
@@ -75,11 +64,11 @@ impl Application for VaultNode {
     }
 
     fn peer_mac(&self, parts: &[&[u8]]) -> Option<[u8; 32]> {
-        self.signing_keys().map(|keys| keys.peer_mac(parts))
+        self.keys.signing().map(|keys| keys.peer_mac(parts))
     }
 
     fn directory_mac(&self, bytes: &[u8]) -> Option<[u8; 32]> {
-        self.signing_keys().map(|keys| keys.directory_mac(bytes))
+        self.keys.signing().map(|keys| keys.directory_mac(bytes))
     }
 
     fn on_applied(&self, changed: &[RecordKey]) -> bool {

@@ -37,6 +37,7 @@ mod keys;
 mod membership;
 mod node_trait;
 mod recovery;
+mod restart_readiness;
 mod restore;
 mod seals;
 mod snapshot;
@@ -48,10 +49,7 @@ mod tests;
 use std::{
     net::TcpListener,
     path::{Path, PathBuf},
-    sync::{
-        Arc, OnceLock, Weak,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::{Arc, OnceLock, Weak, atomic::AtomicBool},
     time::{Duration, Instant},
 };
 
@@ -59,7 +57,7 @@ use keystead_raft::{
     ClusterParams, Consensus as _, DirectoryMember, Enrolment, Identity, PinnedKey, Replica, ReplicaConfig,
 };
 use keystead_storage::DataDir;
-use parking_lot::{Mutex, RwLock};
+use parking_lot::RwLock;
 use tokio::sync::watch;
 
 pub use cluster_tls::external_ca::CertificateExpiry;
@@ -141,79 +139,36 @@ pub enum StartError {
 }
 
 /// One server process: its keys, its replica of the state, and the tasks that maintain them.
+///
+/// The second group of fields is the state of the folders of this module. Their fields are private,
+/// so a folder uses the state of another one only through its methods. The state of `seals` is in
+/// the settings.
 pub struct VaultNode {
     settings: NodeSettings,
+    /// Random id of this process. A node that contacts itself through `retry_join` recognizes it.
+    process_id: String,
     /// The request pipeline. Set once, right after it was created.
     core: OnceLock<Weak<Core>>,
     replica: RwLock<Option<Arc<Replica>>>,
-    keys: RwLock<Option<Arc<VaultKeys>>>,
-    /// Keys of an initialization, a join or an unseal in progress.
-    /// They sign and verify replication messages, but no request can use them.
-    provisional: RwLock<Option<Arc<VaultKeys>>>,
-    progress: Mutex<unseal::progress::EnteredShares>,
-    resets: Mutex<unseal::progress::ResetLimits>,
-    /// Held while a snapshot is being sent. A node sends one at a time.
-    snapshot_lock: Arc<tokio::sync::Mutex<()>>,
-    /// Result of the latest scheduled snapshots.
-    auto_snapshots: Mutex<snapshot::auto_snapshot::AutoSnapshotSummary>,
-    joining: Mutex<join::joining::Joining>,
-    /// Random id of this process. A node that contacts itself through `retry_join` recognizes it.
-    process_id: String,
-    /// Nodes through which this node can join a cluster, from `retry_join` or `operator raft join`.
-    targets: RwLock<Vec<Arc<JoinTarget>>>,
-    /// Held while a request with an unseal key searches for a cluster.
-    cluster_search: tokio::sync::Mutex<()>,
-    challenges: challenges::ChallengeIssuer,
-    /// Issuer of the challenges for [`recovery::foreign_cluster`].
-    epoch_challenges: challenges::ChallengeIssuer,
-    /// Lets only one of several empty nodes create a vault.
-    init_lock: init::lock::InitLock,
-    /// Expiry of the cluster port's certificates, if an external CA signed them.
-    certificate_expiry: RwLock<Option<CertificateExpiry>>,
-    /// Whether a TLS certificate of the API listeners is invalid or expired.
-    /// Also if it will be after a restart.
-    certificate_bad: AtomicBool,
-    /// Whether all seals that could unseal this node after a restart fail.
-    seals_down: AtomicBool,
-    /// Whether the configuration, or a file that it names, would prevent a restart.
-    configuration_bad: AtomicBool,
-    /// Reads the configuration again, and returns whether a restart would fail.
-    configuration_check: OnceLock<Arc<dyn Fn() -> bool + Send + Sync>>,
-    /// Start of the last test that `sys/ha/safe-to-stop` requested. It is locked during a test.
-    restart_tested: tokio::sync::Mutex<Option<Instant>>,
-    /// Pending change of the break-glass shares.
-    break_glass: tokio::sync::Mutex<Option<key_holders::break_glass::BreakGlassOperation>>,
-    /// Pending rekey.
-    rekey: tokio::sync::Mutex<Option<key_holders::rekey::Rekey>>,
-    /// Pending generation of a root token.
-    root_token: tokio::sync::Mutex<Option<key_holders::generate_root::RootTokenGeneration>>,
-    /// Pending unseal of the other members.
-    cluster_unseal: Mutex<Option<unseal::cluster_unseal::PendingClusterUnseal>>,
-    /// New root keys that the leader has sent. A log entry makes one of them the current root key.
-    pending_roots: keys::rotation::PendingRoots,
-    /// Warning that this node was sealed because it missed a new root key.
-    /// The next unseal removes it.
-    missed_root_rotation: Mutex<Option<String>>,
-    /// Held while keys are reloaded after a log entry has changed them.
-    reloading: Mutex<()>,
-    /// Runtime of this node's tasks, for threads of the storage.
-    runtime: tokio::runtime::Handle,
-    /// Held during a change of the keyring, so that concurrent rotations do not conflict.
-    changing_keyring: tokio::sync::Mutex<()>,
-    /// Held during a restore.
-    restoring: tokio::sync::Mutex<()>,
-    /// A snapshot that is restored on this empty node once its key shares are entered.
-    stored_snapshot: Mutex<Option<restore::new_node::StoredSnapshot>>,
     /// Held during init, unseal, seal and join.
     lifecycle: tokio::sync::Mutex<()>,
-    /// The unseal in progress.
-    unsealing: Mutex<Option<tokio::task::AbortHandle>>,
     /// Why this node is fenced. `None` if it is not.
     fenced: watch::Sender<Option<String>>,
     stopping: watch::Sender<bool>,
-    /// Whether the seals may unseal this node. False from `sys/seal` until the next start.
-    auto_unseal_allowed: watch::Sender<bool>,
+    /// Runtime of this node's tasks, for threads of the storage.
+    runtime: tokio::runtime::Handle,
     me: Weak<Self>,
+
+    init_lock: init::lock::InitLock,
+    join: join::JoinState,
+    unseal: unseal::UnsealState,
+    keys: keys::KeyState,
+    key_holders: key_holders::PendingOperations,
+    cluster_tls: cluster_tls::ClusterTlsState,
+    snapshot: snapshot::SnapshotState,
+    restore: restore::RestoreState,
+    recovery: recovery::RecoveryState,
+    readiness: restart_readiness::RestartReadiness,
 }
 
 impl VaultNode {
@@ -233,49 +188,28 @@ impl VaultNode {
                 None
             }
         };
-        let joining = join::joining::Joining::new(settings.non_voter, enrolment.as_ref())
-            .map_err(keystead_raft::StartError::from)?;
-        let targets = settings.retry_join.clone();
+        let join =
+            join::JoinState::new(&settings, enrolment.as_ref()).map_err(keystead_raft::StartError::from)?;
         let node = Arc::new_cyclic(|me| Self {
-            process_id: uuid::random(),
-            targets: RwLock::new(targets),
-            cluster_search: tokio::sync::Mutex::default(),
             settings,
+            process_id: uuid::random(),
             core: OnceLock::new(),
             replica: RwLock::default(),
-            keys: RwLock::default(),
-            provisional: RwLock::default(),
-            progress: Mutex::default(),
-            resets: Mutex::default(),
-            snapshot_lock: Arc::default(),
-            auto_snapshots: Mutex::default(),
-            joining: Mutex::new(joining),
-            challenges: challenges::ChallengeIssuer::default(),
-            epoch_challenges: challenges::ChallengeIssuer::with_ttl(recovery::foreign_cluster::CHALLENGE_TTL),
-            init_lock: init::lock::InitLock::default(),
-            certificate_expiry: RwLock::default(),
-            certificate_bad: AtomicBool::new(false),
-            seals_down: AtomicBool::new(false),
-            configuration_bad: AtomicBool::new(false),
-            configuration_check: OnceLock::new(),
-            restart_tested: tokio::sync::Mutex::default(),
-            break_glass: tokio::sync::Mutex::default(),
-            rekey: tokio::sync::Mutex::default(),
-            root_token: tokio::sync::Mutex::default(),
-            cluster_unseal: Mutex::default(),
-            pending_roots: keys::rotation::PendingRoots::default(),
-            missed_root_rotation: Mutex::default(),
-            reloading: Mutex::default(),
-            runtime: tokio::runtime::Handle::current(),
-            changing_keyring: tokio::sync::Mutex::default(),
-            restoring: tokio::sync::Mutex::default(),
-            stored_snapshot: Mutex::default(),
             lifecycle: tokio::sync::Mutex::default(),
-            unsealing: Mutex::default(),
             fenced: watch::channel(None).0,
             stopping: watch::channel(false).0,
-            auto_unseal_allowed: watch::channel(true).0,
+            runtime: tokio::runtime::Handle::current(),
             me: me.clone(),
+            init_lock: Default::default(),
+            join,
+            unseal: Default::default(),
+            keys: Default::default(),
+            key_holders: Default::default(),
+            cluster_tls: Default::default(),
+            snapshot: Default::default(),
+            restore: Default::default(),
+            recovery: Default::default(),
+            readiness: Default::default(),
         });
         match identity {
             Some(identity) => node.start_member(identity).await?,
@@ -333,32 +267,11 @@ impl VaultNode {
         self.fenced.borrow().clone()
     }
 
-    /// Returns when this node's cluster port certificates expire. `None` if they never do.
-    /// That is so with the built-in CA. Also `None` before this node belongs to a cluster.
-    pub fn certificate_expiry(&self) -> Option<CertificateExpiry> {
-        *self.certificate_expiry.read()
-    }
-
-    /// Records whether an API certificate has expired, or cannot be loaded at the next start.
-    pub fn set_certificate_bad(&self, bad: bool) {
-        self.certificate_bad.store(bad, Ordering::Relaxed);
-    }
-
-    /// Records whether a restart would fail because of the configuration or a file that it names.
-    pub fn set_configuration_bad(&self, bad: bool) {
-        self.configuration_bad.store(bad, Ordering::Relaxed);
-    }
-
-    /// Sets the blocking function that tells whether the configuration would prevent a restart.
-    pub fn set_configuration_check(&self, is_bad: Arc<dyn Fn() -> bool + Send + Sync>) {
-        self.configuration_check.get_or_init(|| is_bad);
-    }
-
     /// Prepares for a shutdown: transfers leadership while requests are still served.
     /// Clients then see latency, but no errors.
     pub async fn prepare_shutdown(&self) {
         self.stopping.send_replace(true);
-        if self.keys.read().is_some()
+        if self.keys.is_unsealed()
             && let Some(replica) = self.replica()
         {
             replica.transfers.transfer(Duration::from_secs(2)).await;
@@ -376,6 +289,11 @@ impl VaultNode {
 
     fn replica(&self) -> Option<Arc<Replica>> {
         self.replica.read().clone()
+    }
+
+    /// Returns the replica and the keys of an unsealed node, or else [`ApiError::Sealed`].
+    fn replica_and_keys(&self) -> Result<(Arc<Replica>, Arc<VaultKeys>), ApiError> {
+        self.replica().zip(self.keys.current()).ok_or(ApiError::Sealed)
     }
 
     fn arc(&self) -> Arc<Self> {
@@ -414,7 +332,7 @@ impl VaultNode {
         };
         let replica = Arc::new(Replica::start(config).await?);
         *self.replica.write() = Some(replica.clone());
-        *self.certificate_expiry.write() = certificate_expiry;
+        self.cluster_tls.set_expiry(certificate_expiry);
         Ok(replica)
     }
 
@@ -444,25 +362,13 @@ impl VaultNode {
                 return Ok(vec![config]);
             }
         }
-        if let Some(awaited) = &*self.stored_snapshot.lock() {
-            return Ok(vec![awaited.config.clone()]);
-        }
-        Ok(self.joining.lock().configs())
+        Ok(self.restore.stored_config().map_or_else(|| self.join.offered_configs(), |config| vec![config]))
     }
 
     fn drop_keys(&self) {
-        self.keys.write().take();
-        self.provisional.write().take();
-        self.pending_roots.clear();
-        self.cluster_unseal.lock().take();
-        self.progress.lock().reset();
-        // An operation that holds the lock ends by itself, because it needs leadership.
-        if let Ok(mut rekey) = self.rekey.try_lock() {
-            rekey.take();
-        }
-        if let Ok(mut root_token) = self.root_token.try_lock() {
-            root_token.take();
-        }
+        self.keys.clear();
+        self.unseal.clear();
+        self.key_holders.clear();
         if let Some(core) = self.core() {
             core.close();
         }

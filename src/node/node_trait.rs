@@ -104,7 +104,7 @@ fn disk_warnings(replica: &Replica) -> Vec<Warning> {
 
 impl Node for VaultNode {
     fn unsealed(&self) -> Option<Arc<Unsealed>> {
-        self.keys.read().as_ref().map(|keys| keys.unsealed().clone())
+        self.keys.unsealed()
     }
 
     fn replica(&self) -> Option<Arc<dyn Consensus>> {
@@ -115,7 +115,7 @@ impl Node for VaultNode {
         let config = self.seal_config();
         let auto_unseal = self.auto_unseal_kind(config.as_ref());
         let (cluster_name, cluster_id) = self.cluster_names();
-        let progress = self.progress.lock();
+        let (progress, nonce) = self.unseal.progress();
         let migration = config.as_ref().and_then(|config| self.migration(config));
         // Recovery keys cannot unseal, so a sealed node shows the break-glass keys.
         let break_glass = auto_unseal.is_some()
@@ -136,8 +136,8 @@ impl Node for VaultNode {
             sealed: cluster_id.is_none(),
             threshold: set.map_or(0, |set| u32::from(set.threshold)),
             shares: set.map_or(0, |set| u32::from(set.shares)),
-            progress: progress.count(),
-            nonce: progress.nonce(),
+            progress,
+            nonce,
             storage_type: "raft".into(),
             cluster_name,
             cluster_id,
@@ -156,7 +156,7 @@ impl Node for VaultNode {
         let config = self.seal_config();
         let leadership = replica.as_ref().map(|replica| replica.leadership().borrow().clone());
         let leads = leadership.as_ref().is_some_and(|l| l.is_self);
-        let scheduled = self.auto_snapshots.lock().clone();
+        let scheduled = self.snapshot.summary();
         let failure = self.fence_reason();
         let snapshots = scheduled.warnings.into_iter();
         let snapshots = snapshots.map(|text| Warning::private(text, "A scheduled snapshot failed."));
@@ -181,7 +181,7 @@ impl Node for VaultNode {
                 public(refusal.into_iter().collect()),
                 public(self.join_warning().into_iter().collect()),
                 public(sealed.then(|| self.replacement_warning()).flatten().into_iter().collect()),
-                public(self.missed_root_rotation.lock().iter().cloned().collect()),
+                public(self.keys.missed_rotation_warning().into_iter().collect()),
                 public(seals_down.into_iter().collect()),
                 self.settings.seals.warnings(config.as_ref()),
                 snapshots.collect(),
@@ -220,7 +220,7 @@ impl Node for VaultNode {
     }
 
     fn key_status(&self) -> Option<KeyStatus> {
-        let keys = self.keys.read().clone()?;
+        let keys = self.keys.current()?;
         let term = keys.barrier().keyring().barrier_terms().last()?;
         let counted = keys.barrier().encryption_counts().into_iter().find(|(number, _)| *number == term.term);
         Some(KeyStatus {
@@ -422,7 +422,7 @@ impl Node for VaultNode {
 
     fn maintain_keyring(&self, rotation_due: bool) -> BoxFuture<'_, Result<bool, ApiError>> {
         Box::pin(async move {
-            let Ok(_guard) = self.restoring.try_lock() else { return Ok(false) };
+            let Some(_guard) = self.restore.try_lock() else { return Ok(false) };
             let change = if rotation_due { KeyringChange::Rotate } else { KeyringChange::StoreCounts };
             self.change_keyring(change).await.map(|()| true)
         })

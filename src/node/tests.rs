@@ -228,7 +228,7 @@ async fn share_of_an_older_root_key_is_refused() {
     let f = fixture().await;
     let out = init(&f.node).await;
     unseal_all(&f.node, &out).await;
-    let keys = f.node.keys.read().clone().unwrap();
+    let keys = f.node.keys.current().unwrap();
     let old = f.node.seal_configs().unwrap().pop().unwrap();
     let params = InitParams { shares: 5, threshold: 3, now_ms: 2 };
     let root = crate::secret::RootKey::random();
@@ -242,7 +242,7 @@ async fn share_of_an_older_root_key_is_refused() {
 
 /// Returns a log entry that replaces the root key of a vault with unseal keys, and the new shares.
 fn next_root(node: &VaultNode, root: &crate::secret::RootKey) -> (SealConfig, Vec<Share>, Txn) {
-    let keys = node.keys.read().clone().unwrap();
+    let keys = node.keys.current().unwrap();
     let old = node.seal_configs().unwrap().pop().unwrap();
     let params = InitParams { shares: 5, threshold: 3, now_ms: 2 };
     let (config, shares) =
@@ -287,7 +287,7 @@ async fn new_root_key_is_used_from_its_log_entry_on() {
     let peer = keystead_raft::Peer { raft_id: 1, node_id: "n2".into() };
     assert!(f.node.receive_root_key(peer.clone(), &body[..40]).is_err());
     f.node.receive_root_key(peer, &body).unwrap();
-    let generation = |node: &VaultNode| node.keys.read().as_ref().map(|keys| keys.root_generation());
+    let generation = |node: &VaultNode| node.keys.current().map(|keys| keys.root_generation());
     assert_eq!(generation(&f.node), Some(1));
     VaultNode::replica(&f.node).unwrap().propose(txn).await.unwrap();
     assert_eq!(generation(&f.node), Some(2));

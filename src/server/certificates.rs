@@ -102,7 +102,7 @@ impl Certificates {
                 (certificates.check(now), certificates.is_bad(now))
             });
             let (mut warnings, bad) = checked.await.unwrap_or_default();
-            node.set_certificate_bad(bad);
+            node.restart_readiness().set_certificate_bad(bad);
             warnings.extend(cluster.check(node.certificate_expiry(), SystemTime::now()));
             core.set_warnings(warnings);
             tokio::time::sleep(POLL).await;

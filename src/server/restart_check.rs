@@ -36,13 +36,13 @@ pub async fn watch(paths: Vec<PathBuf>, node: Weak<VaultNode>) {
         known.is_some()
     });
     if let Some(node) = node.upgrade() {
-        node.set_configuration_check(is_bad.clone());
+        node.restart_readiness().set_configuration_check(is_bad.clone());
     }
     loop {
         let is_bad = Arc::clone(&is_bad);
         let bad = tokio::task::spawn_blocking(move || is_bad()).await.unwrap_or(true);
         let Some(node) = node.upgrade() else { return };
-        node.set_configuration_bad(bad);
+        node.restart_readiness().set_configuration_bad(bad);
         drop(node);
         tokio::time::sleep(POLL).await;
     }

@@ -2,6 +2,8 @@
 //!
 //! `keystead_raft` decides which step is next, so that all members can always connect to each
 //! other. If a step fails, the current keys stay in use.
+//!
+//! `external_ca` is for clusters whose operator signs the certificates.
 
 pub(super) mod external_ca;
 
@@ -16,9 +18,10 @@ use keystead_raft::{
 };
 use keystead_storage::Write;
 use keystead_tls::{ClusterCa, ClusterId, NodeKey, PeerName, peer_identity};
+use parking_lot::RwLock;
 use tokio::sync::watch;
 
-use super::{VaultKeys, VaultNode, membership::membership_error, sleep_while_running};
+use super::{CertificateExpiry, VaultKeys, VaultNode, membership::membership_error, sleep_while_running};
 use crate::{
     logical::error::ApiError,
     state::records::{self, ClusterAuthority},
@@ -28,6 +31,19 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum time until a new key appears in the directory. Then another key is generated.
 const DIRECTORY_TIMEOUT: Duration = Duration::from_secs(10);
 const EXTERNAL_CA: &str = "this cluster uses an external CA, which must sign new certificates: renew them with `keystead tls csr`, `sign` and `install`";
+
+/// What this node knows about its certificates of the cluster port.
+#[derive(Default)]
+pub(super) struct ClusterTlsState {
+    expiry: RwLock<Option<CertificateExpiry>>,
+}
+
+impl ClusterTlsState {
+    /// Records when the certificates expire. `None` with the built-in CA.
+    pub fn set_expiry(&self, expiry: Option<CertificateExpiry>) {
+        *self.expiry.write() = expiry;
+    }
+}
 
 /// A new TLS key that is not in use yet.
 /// It is lost at a restart, and then another one is generated.
@@ -46,7 +62,7 @@ pub(super) async fn maintain_keys(node: Weak<VaultNode>, mut stopping: watch::Re
             return;
         }
         let Some(node) = node.upgrade() else { return };
-        let Some(replica) = node.replica().filter(|_| node.keys.read().is_some()) else { continue };
+        let Some(replica) = node.replica().filter(|_| node.keys.is_unsealed()) else { continue };
         let own = node.maintain_own_key(&replica, &mut prepared).await;
         if let Err(error) = own.and(node.maintain_ca(&replica).await)
             && error != logged
@@ -61,6 +77,12 @@ pub(super) async fn maintain_keys(node: Weak<VaultNode>, mut stopping: watch::Re
 }
 
 impl VaultNode {
+    /// Returns when this node's cluster port certificates expire. `None` if they never do.
+    /// That is so with the built-in CA. Also `None` before this node belongs to a cluster.
+    pub fn certificate_expiry(&self) -> Option<CertificateExpiry> {
+        *self.cluster_tls.expiry.read()
+    }
+
     /// Returns the CA that signs the TLS certificates of the cluster port.
     /// After a recovery from lost quorum it is the CA of the old cluster, until a new one is
     /// written.
@@ -149,7 +171,7 @@ impl VaultNode {
         request: CertificateRequest,
     ) -> Result<Vec<u8>, String> {
         let replica = self.replica().ok_or("replication has stopped")?;
-        let keys = self.keys.read().clone().ok_or("this node is sealed")?;
+        let keys = self.keys.current().ok_or("this node is sealed")?;
         let ClusterAuthority::BuiltIn { ca, next } =
             self.cluster_authority(&keys).map_err(|e| e.to_string())?
         else {
@@ -186,7 +208,7 @@ impl VaultNode {
         if !replica.leadership().borrow().is_self || !(idle || due) {
             return Ok(());
         }
-        let keys = self.keys.read().clone().ok_or("this node is sealed")?;
+        let keys = self.keys.current().ok_or("this node is sealed")?;
         let done = if idle {
             self.remove_previous_ca(replica, &keys).await
         } else {
@@ -224,8 +246,7 @@ impl VaultNode {
     /// Requests that all members replace their TLS keys, and with `ca` also the CA.
     /// This continues in the background.
     pub(super) async fn replace_port_keys(&self, ca: bool) -> Result<(), ApiError> {
-        let replica = self.replica().ok_or(ApiError::Sealed)?;
-        let keys = self.keys.read().clone().ok_or(ApiError::Sealed)?;
+        let (replica, keys) = self.replica_and_keys()?;
         if !replica.leadership().borrow().is_self {
             return Err(ApiError::NoLeader);
         }

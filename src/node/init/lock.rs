@@ -24,7 +24,8 @@ use serde_json::{Map, Value};
 use crate::{
     barrier::VaultId,
     logical::error::ApiError,
-    node::{JoinTarget, VaultNode, restore::new_node::StoredSnapshot},
+    node::{JoinTarget, VaultNode},
+    seal::SealConfig,
 };
 
 /// Maximum time to wait for the response of one node.
@@ -153,7 +154,7 @@ impl VaultNode {
 
     /// Asks all `retry_join` nodes whether this node may create a vault.
     async fn ask_all(&self, body: &Bytes) -> Result<(), InitRefused> {
-        let targets = self.targets.read().clone();
+        let targets = self.join.targets();
         let answers = join_all(targets.iter().map(|target| ask(target, body.clone()))).await;
         for (target, answer) in targets.iter().zip(answers) {
             match answer {
@@ -163,7 +164,7 @@ impl VaultNode {
                     let address = &target.address;
                     return Err(InitRefused(format!(
                         "Vault is already initialized on {address}, or a snapshot waits there for its unseal keys. Unseal {address} first. Then enter the same unseal keys here to join it{}",
-                        self.joining.lock().remedy()
+                        self.join.remedy()
                     )));
                 }
             }
@@ -195,10 +196,10 @@ impl VaultNode {
         let allowed = self.init_lock.allows(&question.server_id, own);
         // Several nodes may have a snapshot of the same vault. The first node that gets enough
         // unseal keys restores it.
-        let other_vault = |awaited: &StoredSnapshot| awaited.config.vault_id.to_string() != question.restores;
+        let other_vault = |stored: SealConfig| stored.vault_id.to_string() != question.restores;
         if self.replica().is_some()
-            || self.stored_snapshot.lock().as_ref().is_some_and(other_vault)
-            || !self.joining.lock().configs().is_empty()
+            || self.restore.stored_config().is_some_and(other_vault)
+            || !self.join.offered_configs().is_empty()
         {
             return Answer::Initialized;
         }

@@ -1,4 +1,6 @@
 //! `sys/init`: creates a vault and its cluster, with this node as the first member.
+//!
+//! Read [`VaultNode::initialize`] first. [`lock`] keeps other empty nodes from doing the same.
 
 pub(super) mod lock;
 
@@ -73,7 +75,7 @@ pub(super) fn remove_marked_data(dir: &DataDir) -> Result<(), StartError> {
 }
 
 /// Removes the file that marks an initialization in progress, and syncs its directory.
-pub(super) fn remove_marker(data_dir: &Path) -> std::io::Result<()> {
+fn remove_marker(data_dir: &Path) -> std::io::Result<()> {
     std::fs::remove_file(data_dir.join(MARKER))?;
     std::fs::File::open(data_dir)?.sync_all()
 }
@@ -133,7 +135,7 @@ pub(super) fn check_share_numbers(shares: u64, threshold: u64) -> Result<InitPar
 }
 
 /// Proposes the first log entry of a cluster, and retries it while the new leader is not ready.
-pub(super) async fn propose_first_entry(replica: &Replica, txn: Txn) -> Result<(), String> {
+async fn propose_first_entry(replica: &Replica, txn: Txn) -> Result<(), String> {
     let deadline = tokio::time::Instant::now() + FIRST_ENTRY;
     loop {
         match replica.propose(txn.clone()).await {
@@ -222,7 +224,7 @@ impl VaultNode {
         let recipients = Recipients::of(&request, kind).await?;
         let _guard = self.lifecycle.lock().await;
         self.check_uninitialized()?;
-        if let Some(external) = self.joining.lock().external_certificate() {
+        if let (_, _, Some(external)) = self.join.credentials() {
             external.check_may_create_cluster()?;
         }
         self.check_trust()?;
@@ -264,7 +266,7 @@ impl VaultNode {
         let dir = self.data_dir();
         write_file_durably(&dir.join(MARKER), b"", 0o600).map_err(|e| failed(&e))?;
         let created = create.await;
-        self.provisional.write().take();
+        self.keys.set_provisional(None);
         match created {
             Ok(created) => {
                 // The marker must be gone before a client gets a key share, even after a power
@@ -291,7 +293,7 @@ impl VaultNode {
         }
         let is_member = self.replica().is_some();
         if is_member || !self.seal_configs()?.is_empty() {
-            let remedy = if is_member { "" } else { self.joining.lock().remedy() };
+            let remedy = if is_member { "" } else { self.join.remedy() };
             return Err(ApiError::invalid(format!("Vault is already initialized{remedy}")));
         }
         Ok(())
@@ -323,7 +325,7 @@ impl VaultNode {
 
     /// Creates the identity of this node and of a new cluster, without writing them.
     pub(super) fn new_cluster(&self) -> Result<NewCluster, keystead_tls::Error> {
-        let (raft_id, key, enrolled) = self.joining.lock().credentials();
+        let (raft_id, key, enrolled) = self.join.credentials();
         let node_id = self.settings.node_id.clone();
         let (cluster_id, cert, ca_cert, ca_key) = match enrolled {
             Some(ExternalCertificate { cluster_id, certificate, .. }) => {
@@ -391,7 +393,7 @@ impl VaultNode {
         let failed = |context: &'static str| move |e: &dyn std::fmt::Display| ApiError::internal(context, e);
         let mut writes = cluster_writes(&keys, &seal_config.encode(), sealed_keyring, &cluster)?;
         writes.extend(records);
-        *self.provisional.write() = Some(keys);
+        self.keys.set_provisional(Some(keys));
         cluster.identity.save(&self.data_dir()).map_err(|e| failed("saving the identity")(&e))?;
         let replica = self
             .start_replica(Arc::new(cluster.identity), true, Some(cluster.directory))

@@ -17,7 +17,7 @@ use serde_json::{Map, Value, json};
 use tokio::task::AbortHandle;
 
 use super::{
-    Answer, Reply, bytes, decode_params,
+    Answer, JoinState, Reply, bytes, decode_params,
     target::{Obstacle, reasons},
     text,
 };
@@ -85,32 +85,9 @@ impl Joining {
         })
     }
 
-    /// Returns the certificate of an external CA for this node, if it was installed.
-    pub fn external_certificate(&self) -> Option<&ExternalCertificate> {
-        self.enrolled.as_ref()
-    }
-
-    /// Returns Raft id, TLS key and external certificate of this node for the join.
-    pub fn credentials(&self) -> (u64, Arc<NodeKey>, Option<ExternalCertificate>) {
-        (self.raft_id, self.key.clone(), self.enrolled.clone())
-    }
-
-    /// Returns the seal configurations of the clusters that this node can join.
-    pub fn configs(&self) -> Vec<SealConfig> {
-        self.configs_at(Instant::now())
-    }
-
     fn configs_at(&self, now: Instant) -> Vec<SealConfig> {
         let counts = |heard: Instant| !self.manual || now.saturating_duration_since(heard) < MANUAL_OFFER_TTL;
         self.offers.iter().filter(|(_, heard)| counts(*heard)).map(|(config, _)| config.clone()).collect()
-    }
-
-    /// Returns how to undo a wrong `operator raft join`, to append to error messages, or nothing.
-    pub fn remedy(&self) -> &'static str {
-        match self.manual {
-            true => "; start this node again to make it forget a vault that `operator raft join` named",
-            false => "",
-        }
     }
 
     fn offer(&mut self, config: SealConfig, now: Instant) {
@@ -129,6 +106,43 @@ impl Joining {
             tracing::info!("found a cluster to join; enter its unseal keys on this node");
         }
         self.offers.push((config, now));
+    }
+}
+
+impl JoinState {
+    /// Returns the Raft id, the TLS key and the external certificate of this new node.
+    pub fn credentials(&self) -> (u64, Arc<NodeKey>, Option<ExternalCertificate>) {
+        let joining = self.joining.lock();
+        (joining.raft_id, joining.key.clone(), joining.enrolled.clone())
+    }
+
+    /// Returns the seal configurations of the clusters that this node can join.
+    pub fn offered_configs(&self) -> Vec<SealConfig> {
+        self.joining.lock().configs_at(Instant::now())
+    }
+
+    /// Returns how to undo a wrong `operator raft join`, to append to error messages, or nothing.
+    pub fn remedy(&self) -> &'static str {
+        match self.joining.lock().manual {
+            true => "; start this node again to make it forget a vault that `operator raft join` named",
+            false => "",
+        }
+    }
+
+    /// Records why this node cannot join a cluster. Logs the reason when it changes.
+    pub fn record_error(&self, error: String) {
+        // "8 s ago" and "9 s ago" are the same reason.
+        let kind = |text: &str| text.replace(|c: char| c.is_ascii_digit(), "");
+        let mut joining = self.joining.lock();
+        if joining.last_error.as_deref().map(kind) != Some(kind(&error)) {
+            tracing::warn!(error, "cannot join yet; will retry");
+        }
+        joining.last_error = Some(error);
+    }
+
+    /// Why the latest attempt to join a cluster failed. `None` if none has failed.
+    pub fn last_error(&self) -> Option<String> {
+        self.joining.lock().last_error.clone()
     }
 }
 
@@ -151,10 +165,10 @@ impl VaultNode {
     /// Starts the task that requests join challenges until this node belongs to a cluster.
     /// Does nothing if the task runs already.
     pub(in crate::node) fn spawn_challenge_requests(self: Arc<Self>) {
-        if self.targets.read().is_empty() {
+        if self.join.targets.read().is_empty() {
             return;
         }
-        let mut joining = self.joining.lock();
+        let mut joining = self.join.joining.lock();
         if joining.asking.as_ref().is_some_and(|asking| !asking.is_finished()) {
             return;
         }
@@ -186,12 +200,12 @@ impl VaultNode {
 
     /// Requests a challenge from every known address once, to learn which clusters can be joined.
     /// The responses contain the seal configurations of the clusters.
-    pub(in crate::node) async fn ask_for_clusters(&self) {
-        let targets = self.targets.read().clone();
+    pub(super) async fn ask_for_clusters(&self) {
+        let targets = self.join.targets();
         join_all(targets.iter().map(|target| self.ask(target))).await;
         if targets.iter().all(|target| target.has_no_cluster()) {
             // All nodes of a cluster that this node found before have lost their data.
-            self.joining.lock().offers.clear();
+            self.join.joining.lock().offers.clear();
         }
         self.move_superseded_snapshot_away();
     }
@@ -202,7 +216,7 @@ impl VaultNode {
             Err(Obstacle::Unreachable(format!("no answer within {} s", ASK_TIMEOUT.as_secs())))
         });
         if let Ok(offer) = &asked {
-            self.joining.lock().offer(offer.config.clone(), Instant::now());
+            self.join.joining.lock().offer(offer.config.clone(), Instant::now());
         }
         target.record(asked.map(drop));
     }
@@ -236,7 +250,7 @@ impl VaultNode {
         if self.has_data_to_replace() {
             return Err("this node still has the data from before a forced restore; restart it".to_owned());
         }
-        let mut targets = self.targets.read().clone();
+        let mut targets = self.join.targets();
         // An address that did not respond last time may take long to time out, so it is the last
         // one.
         targets.sort_by_key(|target| !target.sent_challenge());
@@ -244,31 +258,15 @@ impl VaultNode {
         for target in &targets {
             match self.join_through(target, config, keys).await {
                 Ok(()) => {
-                    self.joining.lock().last_error = None;
+                    self.join.joining.lock().last_error = None;
                     return Ok(true);
                 }
                 Err(JoinFailure::Permanent(text)) => return Err(text),
                 Err(JoinFailure::Retry(obstacle)) => obstacles.push((target.address.as_str(), obstacle)),
             }
         }
-        self.record_join_error(reasons(&obstacles));
+        self.join.record_error(reasons(&obstacles));
         Ok(false)
-    }
-
-    /// Records why this node cannot join a cluster. Logs the reason when it changes.
-    pub(in crate::node) fn record_join_error(&self, error: String) {
-        // "8 s ago" and "9 s ago" are the same reason.
-        let kind = |text: &str| text.replace(|c: char| c.is_ascii_digit(), "");
-        let mut joining = self.joining.lock();
-        if joining.last_error.as_deref().map(kind) != Some(kind(&error)) {
-            tracing::warn!(error, "cannot join yet; will retry");
-        }
-        joining.last_error = Some(error);
-    }
-
-    /// Why the latest attempt to join a cluster failed. `None` if none has failed.
-    pub(in crate::node) fn last_join_error(&self) -> Option<String> {
-        self.joining.lock().last_error.clone()
     }
 
     async fn join_through(
@@ -284,10 +282,8 @@ impl VaultNode {
             let text = "that node belongs to another vault than the unseal keys, or its root key is newer";
             return Err(JoinFailure::Retry(Obstacle::Closed(text.to_owned())));
         }
-        let ((raft_id, key, enrolled), non_voter) = {
-            let joining = self.joining.lock();
-            (joining.credentials(), joining.non_voter)
-        };
+        let (raft_id, key, enrolled) = self.join.credentials();
+        let non_voter = self.join.joining.lock().non_voter;
         let certificate =
             enrolled.as_ref().map_or(&[][..], |enrolled| enrolled.certificate.cert_der.as_slice());
         let settings = &self.settings;
@@ -410,13 +406,13 @@ impl VaultNode {
             )));
         }
         target.record(first.as_ref().map(drop).map_err(Clone::clone));
-        if !add_target(&mut self.targets.write(), target) {
+        if !add_target(&mut self.join.targets.write(), target) {
             return Err(failed(&format!(
                 "{MAX_TARGETS} other nodes were named already, and this one does not answer. Try again when it does, or start this node again to make it forget the others"
             )));
         }
         {
-            let mut joining = self.joining.lock();
+            let mut joining = self.join.joining.lock();
             (joining.non_voter, joining.manual) = (request.non_voter, true);
             if let Ok(offer) = &first {
                 joining.offer(offer.config.clone(), Instant::now());

@@ -1,5 +1,5 @@
 //! The protocol by which a new node joins a cluster: its messages, and the leader's side.
-//! [`joining`] is the side of the new node.
+//! [`joining`] is the side of the new node, and [`target`] its client for one address.
 //!
 //! 1. A node without a cluster requests a challenge from every `retry_join` address. The response
 //!    contains the seal configuration, so that the node can check key shares or use its seals.
@@ -14,20 +14,52 @@
 pub(super) mod joining;
 pub(super) mod target;
 
-use std::time::Instant;
+use std::{sync::Arc, time::Instant};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
 use keystead_limits::LogRateLimiter;
-use keystead_raft::{ClusterParams, Consensus as _, DirectoryMember, PinnedKey, Replica};
+use keystead_raft::{ClusterParams, Consensus as _, DirectoryMember, Enrolment, PinnedKey, Replica};
 use keystead_tls::{ClusterId, PeerName};
+use parking_lot::{Mutex, RwLock};
 use serde_json::{Map, Value, json};
 use sha2::{Digest as _, Sha256};
 
-use super::{VaultKeys, VaultNode, cluster_tls::external_ca, membership::membership_error};
+use super::{
+    JoinTarget, NodeSettings, VaultKeys, VaultNode, challenges::ChallengeIssuer, cluster_tls::external_ca,
+    membership::membership_error,
+};
 use crate::{barrier::Mac, logical::error::ApiError, state::records};
 
 const ANSWER_TAG: &str = "keystead/v1/join-answer";
 const REPLY_TAG: &str = "keystead/v1/join-reply";
+
+/// The state of the join protocol, for this node as a new node and as the leader.
+pub(super) struct JoinState {
+    joining: Mutex<joining::Joining>,
+    /// Nodes through which this node can join a cluster, from `retry_join` or `operator raft join`.
+    targets: RwLock<Vec<Arc<JoinTarget>>>,
+    /// Held while a request with an unseal key searches for a cluster.
+    cluster_search: tokio::sync::Mutex<()>,
+    /// Issuer of the challenges for new nodes.
+    challenges: ChallengeIssuer,
+}
+
+impl JoinState {
+    /// Creates the state with a new Raft id and TLS key, or with those of an external CA enrolment.
+    pub fn new(settings: &NodeSettings, enrolment: Option<&Enrolment>) -> Result<Self, keystead_tls::Error> {
+        Ok(Self {
+            joining: Mutex::new(joining::Joining::new(settings.non_voter, enrolment)?),
+            targets: RwLock::new(settings.retry_join.clone()),
+            cluster_search: tokio::sync::Mutex::default(),
+            challenges: ChallengeIssuer::default(),
+        })
+    }
+
+    /// Returns the nodes through which this node can join a cluster.
+    pub fn targets(&self) -> Vec<Arc<JoinTarget>> {
+        self.targets.read().clone()
+    }
+}
 
 /// Fields of a join request ("answer" to a challenge) that its MAC covers.
 pub(super) struct Answer<'a> {
@@ -65,7 +97,7 @@ impl Answer<'_> {
 }
 
 /// Fields of the leader's reply that its MAC covers.
-pub(super) struct Reply<'a> {
+struct Reply<'a> {
     pub challenge: &'a [u8],
     pub answer_mac: &'a [u8],
     pub certificate: &'a [u8],
@@ -105,7 +137,7 @@ fn encode_params(params: &ClusterParams) -> Vec<u8> {
         .collect()
 }
 
-pub(super) fn decode_params(bytes: &[u8]) -> Option<ClusterParams> {
+fn decode_params(bytes: &[u8]) -> Option<ClusterParams> {
     let mut values = bytes.chunks_exact(8).map(|c| u64::from_be_bytes(c.try_into().unwrap_or_default()));
     let params = ClusterParams {
         heartbeat_ms: values.next()?,
@@ -119,15 +151,14 @@ pub(super) fn decode_params(bytes: &[u8]) -> Option<ClusterParams> {
 impl VaultNode {
     /// Returns a random challenge and the seal configuration to a node that wants to join.
     pub(super) async fn issue_challenge(&self) -> Result<Map<String, Value>, ApiError> {
-        let replica = self.replica().ok_or(ApiError::Sealed)?;
-        let keys = self.keys.read().clone().ok_or(ApiError::Sealed)?;
+        let (replica, keys) = self.replica_and_keys()?;
         let config = self.seal_configs()?.pop().ok_or(ApiError::Sealed)?;
         // A holder of break-glass keys who can reach this port must not get the data while a seal
         // works.
         let config = config.for_joining_node(!self.settings.seals.can_open(&config), keys.root());
         metrics::counter!("keystead_join_challenges").increment(1);
         let data = json!({
-            "challenge": BASE64.encode(self.challenges.issue(Instant::now())),
+            "challenge": BASE64.encode(self.join.challenges.issue(Instant::now())),
             "seal_config": BASE64.encode(config.encode()),
             "leader_id": format!("{:016x}", replica.raft_id()),
             "cluster_id": hex::encode(replica.directory().cluster_id),
@@ -140,15 +171,14 @@ impl VaultNode {
         &self,
         body: Map<String, Value>,
     ) -> Result<Map<String, Value>, ApiError> {
-        let replica = self.replica().ok_or(ApiError::Sealed)?;
-        let keys = self.keys.read().clone().ok_or(ApiError::Sealed)?;
+        let (replica, keys) = self.replica_and_keys()?;
         let invalid = || ApiError::invalid("invalid answer given");
         let challenge: [u8; 32] =
             bytes(&body, "challenge").and_then(|c| c.try_into().ok()).ok_or_else(invalid)?;
         // Another leader may have issued the challenge, or it has expired. A new attempt helps, so
         // this is not a 400.
         let unknown = || ApiError::Busy("the challenge is unknown or expired; request another one".into());
-        if !self.challenges.is_valid(&challenge, Instant::now()) {
+        if !self.join.challenges.is_valid(&challenge, Instant::now()) {
             return Err(unknown());
         }
         let field = |name| text(&body, name).ok_or_else(invalid);
@@ -189,7 +219,7 @@ impl VaultNode {
             }
             return Err(invalid());
         }
-        if !self.challenges.use_up(&challenge, Instant::now()) {
+        if !self.join.challenges.use_up(&challenge, Instant::now()) {
             return Err(unknown());
         }
         let authority = self.cluster_authority(&keys)?;

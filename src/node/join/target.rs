@@ -160,12 +160,12 @@ impl JoinTarget {
     }
 
     /// Whether the node answered the latest request for a join challenge with a challenge.
-    pub(in crate::node) fn sent_challenge(&self) -> bool {
+    pub(super) fn sent_challenge(&self) -> bool {
         matches!(*self.last.lock(), Some(Ok(())))
     }
 
     /// Whether the latest request found a node without a cluster.
-    pub(in crate::node) fn has_no_cluster(&self) -> bool {
+    pub(super) fn has_no_cluster(&self) -> bool {
         matches!(&*self.last.lock(), Some(Err(why)) if why.means_no_cluster())
     }
 
@@ -191,7 +191,7 @@ fn client(address: &str, tls: &ClientTls) -> Result<Arc<Client>, String> {
 
 impl VaultNode {
     /// Finds out why `target` sent no join challenge: it is this node, empty, or a closed cluster.
-    pub(in crate::node) async fn classify_refusal(&self, target: &JoinTarget, why: String) -> Obstacle {
+    pub(super) async fn classify_refusal(&self, target: &JoinTarget, why: String) -> Obstacle {
         let response = target.request("GET", crate::node::recovery::address_discovery::PATH, None).await;
         let body = response.ok().and_then(|response| serde_json::from_slice::<Value>(&response.body).ok());
         let Some(Value::Object(response)) = body else { return Obstacle::Closed(why) };
@@ -206,7 +206,7 @@ impl VaultNode {
 
     /// Whether a response comes from this process.
     /// The address does not show that, because a node can have several.
-    pub(in crate::node) fn is_own_process(&self, answer: &serde_json::Map<String, Value>) -> bool {
+    fn is_own_process(&self, answer: &serde_json::Map<String, Value>) -> bool {
         answer.get("process_id").and_then(Value::as_str) == Some(&self.process_id)
     }
 
@@ -216,7 +216,7 @@ impl VaultNode {
         if self.replica().is_some() || !self.seal_configs().ok()?.is_empty() {
             return None;
         }
-        let targets = self.targets.read().clone();
+        let targets = self.join.targets();
         let mut obstacles = Vec::new();
         for target in &targets {
             // An address that was not contacted yet, or that sent a challenge, is no reason.
@@ -250,7 +250,7 @@ impl VaultNode {
     /// # Errors
     /// 400 with the address and the remedy.
     pub(in crate::node) fn check_trust(&self) -> Result<(), ApiError> {
-        let targets = self.targets.read();
+        let targets = self.join.targets.read();
         let untrusted = targets.iter().find_map(|target| match target.last() {
             Some(Err(Obstacle::Untrusted(why))) => Some((&target.address, why)),
             _ => None,
@@ -266,10 +266,10 @@ impl VaultNode {
         if self.replica().is_some() {
             return None;
         }
-        if !self.is_unsealing() {
+        if !self.unseal.is_in_progress() {
             return self.join_obstacle();
         }
-        let why = self.last_join_error().map(|why| format!(": {why}")).unwrap_or_default();
+        let why = self.join.last_error().map(|why| format!(": {why}")).unwrap_or_default();
         Some(format!("This node has all keys that it needs and keeps trying to join the cluster{why}"))
     }
 
@@ -278,15 +278,15 @@ impl VaultNode {
     pub(in crate::node) async fn wait_for_cluster(&self) {
         let found =
             || self.replica().is_some() || !self.seal_configs().is_ok_and(|configs| configs.is_empty());
-        if found() || self.targets.read().is_empty() {
+        if found() || self.join.targets.read().is_empty() {
             return;
         }
         let ask = async {
             // If several requests wait, only one of them contacts the other nodes.
-            let _guard = self.cluster_search.lock().await;
+            let _guard = self.join.cluster_search.lock().await;
             loop {
                 self.ask_for_clusters().await;
-                let targets = self.targets.read().clone();
+                let targets = self.join.targets();
                 if !targets.iter().any(|target| matches!(target.last(), Some(Err(Obstacle::Closed(_))))) {
                     return;
                 }

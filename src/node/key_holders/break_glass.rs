@@ -77,9 +77,8 @@ impl VaultNode {
         &self,
         request: BreakGlassRequest,
     ) -> Result<Map<String, Value>, ApiError> {
-        let replica = self.replica().ok_or(ApiError::Sealed)?;
-        let keys = self.keys.read().clone().ok_or(ApiError::Sealed)?;
-        let mut operation = self.break_glass.lock().await;
+        let (replica, keys) = self.replica_and_keys()?;
+        let mut operation = self.key_holders.break_glass.lock().await;
         let term = replica.leadership().borrow().term;
         operation.take_if(|operation| operation.quorum.term() != term);
         let (config, _) = self.current_seal_config(keys.root())?;

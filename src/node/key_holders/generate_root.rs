@@ -81,9 +81,8 @@ impl VaultNode {
         request: GenerateRootRequest,
         has_token: bool,
     ) -> Result<Map<String, Value>, ApiError> {
-        let replica = self.replica().ok_or(ApiError::Sealed)?;
-        let keys = self.keys.read().clone().ok_or(ApiError::Sealed)?;
-        let mut current = self.root_token.lock().await;
+        let (replica, keys) = self.replica_and_keys()?;
+        let mut current = self.key_holders.root_token.lock().await;
         let term = replica.leadership().borrow().term;
         current.take_if(|generation| generation.quorum.term() != term);
         let (config, _) = self.current_seal_config(keys.root())?;
@@ -99,7 +98,7 @@ impl VaultNode {
                 drop(current);
                 let drawn = otp.expose().is_empty() && pgp_key.is_empty();
                 let recipient = Recipient::of(otp, &pgp_key).await?;
-                current = self.root_token.lock().await;
+                current = self.key_holders.root_token.lock().await;
                 if current.is_some() {
                     return Err(in_progress());
                 }

@@ -99,9 +99,8 @@ impl VaultNode {
         request: RekeyRequest,
         has_token: bool,
     ) -> Result<Map<String, Value>, ApiError> {
-        let replica = self.replica().ok_or(ApiError::Sealed)?;
-        let keys = self.keys.read().clone().ok_or(ApiError::Sealed)?;
-        let mut current = self.rekey.lock().await;
+        let (replica, keys) = self.replica_and_keys()?;
+        let mut current = self.key_holders.rekey.lock().await;
         let term = replica.leadership().borrow().term;
         let (config, version) = self.current_seal_config(keys.root())?;
         // A request for recovery keys must not end a rekey of the unseal keys.
@@ -130,7 +129,7 @@ impl VaultNode {
                 drop(current);
                 let numbers = (shares, threshold);
                 let started = begin(target, &config, term, numbers, &pgp_keys, (backup, verify)).await?;
-                current = self.rekey.lock().await;
+                current = self.key_holders.rekey.lock().await;
                 if current.is_some() {
                     return Err(in_progress());
                 }
@@ -289,9 +288,9 @@ impl VaultNode {
 
     /// Cancels a pending rekey, because this node is about to be sealed.
     pub(in crate::node) async fn cancel_rekey(&self) {
-        let Some(keys) = self.keys.read().clone() else { return };
+        let Some(keys) = self.keys.current() else { return };
         // An operation that holds the lock ends by itself, because it needs leadership.
-        let rekey = self.rekey.try_lock().ok().and_then(|mut rekey| rekey.take());
+        let rekey = self.key_holders.rekey.try_lock().ok().and_then(|mut rekey| rekey.take());
         if let Some(rekey) = rekey {
             self.remove_unverified_backup(&rekey, &keys).await;
         }

@@ -1,10 +1,13 @@
 //! The keys of an unsealed node.
+//!
+//! [`VaultKeys`] are the keys, and [`KeyState`] holds the ones in use. `rotation` replaces them.
 
 pub(super) mod rotation;
 
 use std::sync::Arc;
 
 use keystead_storage::EncryptedState;
+use parking_lot::{Mutex, MutexGuard, RwLock};
 
 use super::restore::token_key::RestoredTokenKey;
 use crate::{
@@ -19,6 +22,71 @@ use crate::{
     secret::{DerivedKey, RootKey},
     token::{TokenCache, TokenKey, Unsealed},
 };
+
+/// The keys that this node has, and the locks for their changes.
+///
+/// The order of the locks is `reloading`, `current`, `provisional`.
+#[derive(Default)]
+pub(super) struct KeyState {
+    /// The keys for requests. `None` while this node is sealed.
+    current: RwLock<Option<Arc<VaultKeys>>>,
+    /// Keys of an initialization, a join or an unseal in progress.
+    /// They sign and verify replication messages, but no request can use them.
+    provisional: RwLock<Option<Arc<VaultKeys>>>,
+    /// New root keys that the leader has sent. A log entry makes one of them the current root key.
+    pending_roots: rotation::PendingRoots,
+    /// Warning that this node was sealed because it missed a new root key.
+    /// The next unseal removes it.
+    missed_root_rotation: Mutex<Option<String>>,
+    /// Held while keys are reloaded after a log entry has changed them.
+    reloading: Mutex<()>,
+    /// Held during a change of the keyring, so that concurrent rotations do not conflict.
+    changing_keyring: tokio::sync::Mutex<()>,
+}
+
+impl KeyState {
+    /// Returns the keys for requests. `None` while this node is sealed.
+    pub fn current(&self) -> Option<Arc<VaultKeys>> {
+        self.current.read().clone()
+    }
+
+    /// Returns the part of the current keys that `core` uses.
+    pub fn unsealed(&self) -> Option<Arc<Unsealed>> {
+        self.current.read().as_ref().map(|keys| keys.unsealed().clone())
+    }
+
+    /// Whether this node has keys for requests.
+    pub fn is_unsealed(&self) -> bool {
+        self.current.read().is_some()
+    }
+
+    /// Returns the keys that sign replication messages: the current or the provisional ones.
+    pub fn signing(&self) -> Option<Arc<VaultKeys>> {
+        self.current.read().clone().or_else(|| self.provisional.read().clone())
+    }
+
+    /// Sets or drops the keys of an initialization, a join or an unseal in progress.
+    pub fn set_provisional(&self, keys: Option<Arc<VaultKeys>>) {
+        *self.provisional.write() = keys;
+    }
+
+    /// Keeps log entries from reloading the keys until the guard is dropped.
+    pub fn pause_reloads(&self) -> MutexGuard<'_, ()> {
+        self.reloading.lock()
+    }
+
+    /// Returns a warning if this node is sealed because it missed a new root key.
+    pub fn missed_rotation_warning(&self) -> Option<String> {
+        self.missed_root_rotation.lock().clone()
+    }
+
+    /// Drops all keys.
+    pub fn clear(&self) {
+        self.current.write().take();
+        self.provisional.write().take();
+        self.pending_roots.clear();
+    }
+}
 
 /// The root key and all keys derived from it. They are zeroized when the last reference is dropped.
 pub struct VaultKeys {

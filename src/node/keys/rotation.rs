@@ -11,7 +11,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use keystead_raft::{Application as _, Consensus as _, Peer, ProposeOutcome};
+use keystead_raft::{Application as _, Consensus as _, Peer, ProposeOutcome, Replica};
 use keystead_storage::{Check, Txn, Version, Write};
 use parking_lot::Mutex;
 use zeroize::Zeroizing;
@@ -125,7 +125,7 @@ impl VaultNode {
         mut writes: Vec<Write>,
     ) -> Result<bool, String> {
         let replica = self.replica().ok_or("replication has stopped")?;
-        let keys = self.keys.read().clone().ok_or("this node is sealed")?;
+        let keys = self.keys.current().ok_or("this node is sealed")?;
         let (keyring_version, sealed) = records::keyring(&*replica.state())
             .map_err(|e| e.to_string())?
             .ok_or("the keyring is missing")?;
@@ -168,10 +168,9 @@ impl VaultNode {
     /// 503 if other changes kept interfering. 500 if it failed or the outcome is unknown.
     pub(in crate::node) async fn change_keyring(&self, change: KeyringChange) -> Result<(), ApiError> {
         let failed = |e: &dyn std::fmt::Display| ApiError::internal("rotating the keyring", e);
-        let _changing = self.changing_keyring.lock().await;
+        let _changing = self.keys.changing_keyring.lock().await;
         for _ in 0..ATTEMPTS {
-            let replica = self.replica().ok_or(ApiError::Sealed)?;
-            let keys = self.keys.read().clone().ok_or(ApiError::Sealed)?;
+            let (replica, keys) = self.replica_and_keys()?;
             let (config, _) = self.current_seal_config(keys.root())?;
             let found = records::keyring(&*replica.state()).map_err(|e| failed(&e))?;
             let (version, sealed) = found.ok_or_else(|| failed(&"the keyring is missing"))?;
@@ -205,12 +204,12 @@ impl VaultNode {
     }
 
     fn keep_root(&self, commitment: [u8; 32], root: RootKey) {
-        self.pending_roots.keep(commitment, root, Instant::now());
+        self.keys.pending_roots.keep(commitment, root, Instant::now());
         let node = self.me.clone();
         self.runtime.spawn(async move {
             tokio::time::sleep(PENDING_TTL).await;
             if let Some(node) = node.upgrade() {
-                node.pending_roots.expire(Instant::now());
+                node.keys.pending_roots.expire(Instant::now());
             }
         });
     }
@@ -226,23 +225,23 @@ impl VaultNode {
     /// Loads the keyring and the root key after a log entry or a snapshot has changed them.
     pub(in crate::node) fn reload_keys(&self) {
         // With concurrent calls, the last one reads the newest state.
-        let _guard = self.reloading.lock();
+        let _guard = self.keys.reloading.lock();
         let Some(replica) = self.replica() else { return };
         let (config, sealed) = match records::sealed_keys(&*replica.state()) {
             Ok(Some(found)) => (found.config, found.keyring),
-            Ok(None) if self.keys.read().is_none() => return,
+            Ok(None) if !self.keys.is_unsealed() => return,
             Ok(None) => {
                 return self.fence("the seal configuration or the keyring is missing after a change");
             }
             Err(error) => return self.fence(&format!("the keys cannot be read after a change: {error}")),
         };
-        let Some(keys) = self.keys.read().clone() else {
+        let Some(keys) = self.keys.current() else {
             return self.reload_provisional(&config, &sealed);
         };
         let reloaded = if config.root_generation == keys.root_generation() {
             keys.with_keyring(&sealed).map_err(|e| e.to_string())
         } else {
-            match self.pending_roots.take(&config.root_commitment) {
+            match self.keys.pending_roots.take(&config.root_commitment) {
                 Some(root) => config
                     .verify(&root)
                     .map_err(|e| e.to_string())
@@ -256,7 +255,7 @@ impl VaultNode {
         match reloaded {
             Ok(reloaded) => {
                 let replaced = reloaded.root_generation() != keys.root_generation();
-                let mut current = self.keys.write();
+                let mut current = self.keys.current.write();
                 // The node may have been sealed in the meantime.
                 if current.as_ref().is_some_and(|current| Arc::ptr_eq(current, &keys)) {
                     *current = Some(reloaded);
@@ -274,7 +273,7 @@ impl VaultNode {
     /// As [`reload_keys`](Self::reload_keys), for an unseal in progress.
     /// The unseal ends if the root key was replaced.
     fn reload_provisional(&self, config: &SealConfig, sealed: &[u8]) {
-        let mut provisional = self.provisional.write();
+        let mut provisional = self.keys.provisional.write();
         let Some(keys) = provisional.take() else { return };
         if keys.root_generation() == config.root_generation {
             match keys.with_keyring(sealed) {
@@ -287,6 +286,33 @@ impl VaultNode {
         }
     }
 
+    /// Makes the provisional keys available to requests, as the last step of an unseal.
+    pub(in crate::node) fn publish_provisional_keys(
+        &self,
+        replica: &Replica,
+        root_generation: u32,
+    ) -> Result<(), ApiError> {
+        // Under this lock, an entry that changes the keyring updates either the provisional keys or
+        // the node's keys.
+        let _guard = self.keys.reloading.lock();
+        let mut current = self.keys.current.write();
+        let provisional = self.keys.provisional.write().take();
+        if let Some(reason) = self.fence_reason() {
+            return Err(ApiError::Internal(format!("this node is fenced: {reason}")));
+        }
+        // Another unseal was faster, and its keys are up to date.
+        if current.is_some() {
+            return Ok(());
+        }
+        let Some(keys) = provisional.filter(|keys| keys.root_generation() == root_generation) else {
+            let text = "the root key was replaced during the unseal; enter shares of the new one";
+            return Err(ApiError::invalid(text));
+        };
+        *current = Some(keys.with_restored_token_key(&*replica.state())?);
+        self.keys.missed_root_rotation.lock().take();
+        Ok(())
+    }
+
     /// Drops the keys, because the vault has a new root key, and starts the auto-unseal.
     fn seal_after_missed_root(&self, generation: u32) {
         let why = format!(
@@ -295,7 +321,7 @@ impl VaultNode {
         tracing::warn!("{why}");
         metrics::counter!("keystead_root_missed_total").increment(1);
         metrics::gauge!("vault_core_unsealed").set(0.0);
-        *self.missed_root_rotation.lock() = Some(why);
+        *self.keys.missed_root_rotation.lock() = Some(why);
         self.drop_keys();
         if let Some(replica) = self.replica() {
             replica.replace_root_key_channels();

@@ -34,7 +34,7 @@ impl VaultNode {
                 else {
                     continue;
                 };
-                let targets = node.targets.read().clone();
+                let targets = node.join.targets();
                 drop(node);
                 let answers = join_all(targets.iter().map(|target| address_of(target))).await;
                 let others = answers.into_iter().flatten().filter(|(id, _)| *id != replica.raft_id());

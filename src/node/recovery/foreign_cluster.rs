@@ -42,8 +42,6 @@ const ROUND: Duration = Duration::from_secs(5);
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum time that an unseal waits for the responses of other nodes before it serves requests.
 const UNSEAL_WAIT: Duration = Duration::from_secs(1);
-/// Validity of a challenge that a node of another cluster must answer.
-pub(in crate::node) const CHALLENGE_TTL: Duration = Duration::from_secs(10);
 const CLAIM_TAG: &str = "keystead/v2/epoch-claim";
 const ADDRESS_TAG: &str = "keystead/v2/epoch-address";
 const ANSWER_TAG: &str = "keystead/v2/epoch-answer";
@@ -179,7 +177,7 @@ impl VaultNode {
             let mut logged = HashSet::new();
             loop {
                 let Some(this) = node.upgrade() else { return };
-                let keys = this.keys.read().clone();
+                let keys = this.keys.current();
                 for (address, theirs) in this.compare_epochs(keys.as_deref()).await {
                     if logged.insert((address.clone(), theirs.clone())) {
                         metrics::counter!("keystead_join_other_clusters").increment(1);
@@ -282,11 +280,11 @@ impl VaultNode {
         &self,
         body: &Map<String, Value>,
     ) -> Result<Map<String, Value>, ApiError> {
-        let keys = self.keys.read().clone().ok_or(ApiError::Sealed)?;
+        let keys = self.keys.current().ok_or(ApiError::Sealed)?;
         let own = self.lineage().ok_or(ApiError::Sealed)?;
         if body.is_empty() {
             let mut document = own.document();
-            let challenge = self.epoch_challenges.issue(Instant::now());
+            let challenge = self.recovery.challenges.issue(Instant::now());
             document.insert("challenge".to_owned(), BASE64.encode(challenge).into());
             document.insert("process_id".to_owned(), self.process_id.as_str().into());
             return Ok(document);
@@ -349,13 +347,14 @@ impl VaultNode {
         let now = Instant::now();
         let claim = Exchange { challenge: &challenge, sender, receiver: &self.process_id };
         let theirs = self
-            .epoch_challenges
+            .recovery
+            .challenges
             .is_valid(&challenge, now)
             .then(|| claim.verified(CLAIM_TAG, body, keys))??;
         let answer = Exchange { challenge: &nonce, sender: &self.process_id, receiver: sender };
         let answer = answer.sign(ANSWER_TAG, own, keys);
         let claim = Claim { lineage: theirs, address: claim.verified_address(body, keys) };
-        self.epoch_challenges.use_up(&challenge, now).then_some((claim, answer))
+        self.recovery.challenges.use_up(&challenge, now).then_some((claim, answer))
     }
 }
 

@@ -32,7 +32,7 @@ impl VaultNode {
             let mut logged = String::new();
             loop {
                 let Some(node) = node.upgrade() else { return };
-                let keys = node.keys.read().clone();
+                let keys = node.keys.current();
                 if let (Some(replica), Some(keys)) = (node.replica(), keys)
                     && replica.leadership().borrow().is_self
                 {
@@ -75,7 +75,7 @@ impl VaultNode {
         identity.stand_in_ca = false;
         replica.tls_keys.replace_certificate(&identity).map_err(|e| failed("the new certificate")(&e))?;
         identity.save(&dir).map_err(|e| failed("saving the identity")(&e))?;
-        *self.certificate_expiry.write() = None;
+        self.cluster_tls.set_expiry(None);
         tracing::info!(cluster_id = %cluster_id, epoch = identity.epoch, "the recovered cluster has its CA: other nodes can join");
         Ok(())
     }

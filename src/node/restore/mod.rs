@@ -6,7 +6,7 @@
 //! are. A token is valid afterwards only if it was valid before and is in the snapshot. For a node
 //! without a vault see [`new_node`], and for the snapshot of another vault [`other_vault`].
 
-pub(super) mod new_node;
+mod new_node;
 pub(super) mod other_vault;
 pub(super) mod token_key;
 
@@ -24,7 +24,7 @@ use keystead_storage::{
     Check, FolderKey, RESTORE_CHUNK_BYTES, RecordKey, RequestId, RestoreChunks, RestoreCommit, SnapshotItem,
     Txn, Version, Write, units,
 };
-use tokio::sync::mpsc;
+use tokio::sync::{Mutex, MutexGuard, mpsc};
 
 use self::token_key::RestoredTokenKey;
 use super::{VaultKeys, VaultNode, sleep_while_running};
@@ -57,8 +57,29 @@ const MERGE_BYTES: u64 = 1 << 30;
 /// Number of abandoned chunks that one log entry removes.
 const CHUNKS_PER_ENTRY: usize = 100;
 
+/// The restore in progress, and the snapshot that waits for its keys.
+#[derive(Default)]
+pub(super) struct RestoreState {
+    /// Held during a restore.
+    running: Mutex<()>,
+    /// Seal configuration of the snapshot that this node restores once its unseal keys are entered.
+    stored_config: parking_lot::Mutex<Option<SealConfig>>,
+}
+
+impl RestoreState {
+    /// Delays restores until the guard is dropped. `None` during a restore.
+    pub fn try_lock(&self) -> Option<MutexGuard<'_, ()>> {
+        self.running.try_lock().ok()
+    }
+
+    /// Returns the seal configuration of the snapshot that waits for its unseal keys, if any.
+    pub fn stored_config(&self) -> Option<SealConfig> {
+        self.stored_config.lock().clone()
+    }
+}
+
 /// Describes how a restore builds the new state from the snapshot and the current state.
-pub(super) struct Plan {
+struct Plan {
     /// Records of the current state that are kept.
     pub keep: Vec<RecordKey>,
     /// Folders whose records are kept only if they are in both states.
@@ -74,7 +95,7 @@ pub(super) struct Plan {
 }
 
 /// The keys that decrypt the records of a snapshot, and the keys of the current vault.
-pub(super) struct ReencryptionKeys {
+struct ReencryptionKeys {
     from: Barrier,
     to: Arc<VaultKeys>,
 }
@@ -98,7 +119,7 @@ impl ReencryptionKeys {
 }
 
 /// Converts an error of a snapshot archive to the error for the client.
-pub(super) fn bad_archive(error: BackupError) -> ApiError {
+fn bad_archive(error: BackupError) -> ApiError {
     match error {
         BackupError::Io(_) => ApiError::internal("reading a backup", &error),
         _ => ApiError::invalid(error.to_string()),
@@ -116,7 +137,7 @@ impl VaultNode {
     ///
     /// # Errors
     /// 507 with the remedy.
-    pub(super) fn check_space_to_restore(&self, archive: &Path) -> Result<(), ApiError> {
+    fn check_space_to_restore(&self, archive: &Path) -> Result<(), ApiError> {
         let archive_bytes = std::fs::metadata(archive).map_or(0, |found| found.len());
         let space = self.settings.dir.disk().space().refresh();
         let space = space.map_err(|e| ApiError::internal("reading the free disk space", &e))?;
@@ -147,10 +168,9 @@ impl VaultNode {
                     .to_owned(),
             )
         };
-        let _guard = tokio::time::timeout(LOCK_TIMEOUT, self.restoring.lock()).await.map_err(busy)?;
+        let _guard = tokio::time::timeout(LOCK_TIMEOUT, self.restore.running.lock()).await.map_err(busy)?;
         let began = std::time::Instant::now();
-        let replica = self.replica().ok_or(ApiError::Sealed)?;
-        let keys = self.keys.read().clone().ok_or(ApiError::Sealed)?;
+        let (replica, keys) = self.replica_and_keys()?;
         self.check_space_to_restore(archive)?;
         let (backup, found) = inspect(archive, inspection).await?;
         let other_vault = backup.seal.vault_id != keys.unsealed().vault_id;
@@ -199,10 +219,10 @@ impl VaultNode {
 
     /// Removes the chunks of a restore that failed or whose leader is gone.
     async fn remove_abandoned_chunks(&self) -> Result<(), ApiError> {
-        let Ok(_guard) = self.restoring.try_lock() else { return Ok(()) };
+        let Ok(_guard) = self.restore.running.try_lock() else { return Ok(()) };
         let Some(replica) = self.replica() else { return Ok(()) };
         loop {
-            if self.keys.read().is_none() || !replica.leadership().borrow().is_self {
+            if !self.keys.is_unsealed() || !replica.leadership().borrow().is_self {
                 return Ok(());
             }
             let found = replica
@@ -267,7 +287,7 @@ fn open_snapshot(
 }
 
 /// Returns the seal configuration of a snapshot, which must be of the vault that signed it.
-pub(super) fn seal_config_of(backup: &Backup, found: &KeyRecords) -> Result<SealConfig, ApiError> {
+fn seal_config_of(backup: &Backup, found: &KeyRecords) -> Result<SealConfig, ApiError> {
     let config = found.seal_config().map_err(bad_archive)?;
     if (config.vault_id, config.root_generation) != (backup.seal.vault_id, backup.seal.root_generation) {
         return Err(ApiError::invalid("the snapshot contains the seal configuration of another vault"));
@@ -383,7 +403,7 @@ fn plan_in_place(
 
 /// Returns the storage keys of the records that identify the cluster and its keys.
 /// They are never restored.
-pub(super) fn cluster_records(keys: &VaultKeys) -> Result<Vec<RecordKey>, ApiError> {
+fn cluster_records(keys: &VaultKeys) -> Result<Vec<RecordKey>, ApiError> {
     Ok(vec![
         records::seal_config_key(),
         records::keyring_key(),
@@ -395,7 +415,7 @@ pub(super) fn cluster_records(keys: &VaultKeys) -> Result<Vec<RecordKey>, ApiErr
 
 /// Checks a whole snapshot archive, unless `inspection` has the result from the upload.
 /// Returns its metadata and its key records.
-pub(super) async fn inspect(
+async fn inspect(
     archive: &Path,
     inspection: Option<Box<Inspection>>,
 ) -> Result<(Backup, KeyRecords), ApiError> {
@@ -415,7 +435,7 @@ pub(super) async fn inspect(
 ///
 /// # Errors
 /// Like [`VaultNode::restore_in_place`].
-pub(super) async fn propose_chunks_and_commit(
+async fn propose_chunks_and_commit(
     replica: &Replica,
     archive: &Path,
     plan: Plan,

@@ -25,20 +25,14 @@ use crate::{
 };
 
 /// File name of the snapshot that waits for its unseal keys, in the directory `snapshots/`.
-pub(in crate::node) const STORED_SNAPSHOT: &str = "awaiting-shares";
+pub(super) const STORED_SNAPSHOT: &str = "awaiting-shares";
 
 /// Directory for snapshots that cannot or need not be restored, in the data directory.
 const SET_ASIDE: &str = "snapshots-not-restored";
 
-/// A snapshot that will be restored on this empty node when its unseal keys are entered.
-pub struct StoredSnapshot {
-    /// Seal configuration of the snapshot. It shows which keys are valid.
-    pub config: SealConfig,
-}
-
 impl VaultNode {
     /// Returns the path of the snapshot that waits for its unseal keys.
-    pub(in crate::node) fn stored_snapshot_path(&self) -> PathBuf {
+    pub(super) fn stored_snapshot_path(&self) -> PathBuf {
         self.settings.dir.snapshots_dir().join(STORED_SNAPSHOT)
     }
 
@@ -49,7 +43,7 @@ impl VaultNode {
             return;
         }
         match self.inspect_stored(&archive, None).await {
-            Ok(config) => *self.stored_snapshot.lock() = Some(StoredSnapshot { config }),
+            Ok(config) => *self.restore.stored_config.lock() = Some(config),
             Err(error @ ApiError::Invalid(_)) => {
                 tracing::warn!(%error, "the stored snapshot cannot be restored; send it again");
                 self.move_stored_snapshot_away();
@@ -80,16 +74,16 @@ impl VaultNode {
     pub(in crate::node) async fn store_snapshot(&self, request: RestoreRequest) -> Result<(), ApiError> {
         let archive = request.archive.as_path();
         let _guard = self.lifecycle.lock().await;
-        if self.replica().is_some() || self.is_unsealing() {
+        if self.replica().is_some() || self.unseal.is_in_progress() {
             return Err(ApiError::invalid("Vault is already initialized"));
         }
-        if !self.joining.lock().configs().is_empty() {
+        if !self.join.offered_configs().is_empty() {
             return Err(ApiError::invalid(
                 "nothing was restored: this node has found a cluster that it can join. Enter the unseal keys here to join it. To replace the data of that cluster, restore the snapshot on one of its members",
             ));
         }
         // This request needs no token, so a newer snapshot must not replace the stored one.
-        if self.stored_snapshot.lock().is_some() || self.stored_snapshot_path().exists() {
+        if self.restore.stored_config.lock().is_some() || self.stored_snapshot_path().exists() {
             return Err(ApiError::invalid(format!(
                 "a snapshot waits for its unseal keys on this node already; to restore another one, stop the node, remove {}, and start it again",
                 self.stored_snapshot_path().display()
@@ -105,13 +99,13 @@ impl VaultNode {
             root_generation = config.root_generation,
             "a snapshot waits for its unseal keys on this node"
         );
-        self.progress.lock().reset();
-        *self.stored_snapshot.lock() = Some(StoredSnapshot { config });
+        self.unseal.forget_shares();
+        *self.restore.stored_config.lock() = Some(config);
         Ok(())
     }
 
     /// Durably moves an uploaded archive to the path of the stored snapshot.
-    pub(in crate::node) fn keep_snapshot_file(&self, archive: &Path) -> Result<(), ApiError> {
+    pub(super) fn keep_snapshot_file(&self, archive: &Path) -> Result<(), ApiError> {
         std::fs::File::open(archive)
             .and_then(|file| file.sync_all())
             .and_then(|()| std::fs::rename(archive, self.stored_snapshot_path()))
@@ -122,7 +116,7 @@ impl VaultNode {
     /// Moves the stored snapshot to [`SET_ASIDE`].
     /// It is not deleted, because there may be no other copy.
     fn move_stored_snapshot_away(&self) {
-        self.stored_snapshot.lock().take();
+        self.restore.stored_config.lock().take();
         self.fence_if_snapshot_missing();
         let directory = self.data_dir().join(SET_ASIDE);
         let path = directory.join(format!("{}.snap", keystead_raft::wall_ms()));
@@ -142,13 +136,12 @@ impl VaultNode {
     /// Moves the stored snapshot away if another node has restored its vault.
     /// This node joins that cluster instead.
     pub(in crate::node) fn move_superseded_snapshot_away(&self) {
-        let Some(vault_id) = self.stored_snapshot.lock().as_ref().map(|awaited| awaited.config.vault_id)
-        else {
+        let Some(vault_id) = self.restore.stored_config().map(|stored| stored.vault_id) else {
             return;
         };
-        let offered = self.joining.lock().configs().iter().any(|config| config.vault_id == vault_id);
+        let offered = self.join.offered_configs().iter().any(|config| config.vault_id == vault_id);
         // Do not interrupt a restore in progress.
-        let Ok(_guard) = self.restoring.try_lock() else { return };
+        let Ok(_guard) = self.restore.running.try_lock() else { return };
         if offered || self.replica().is_some() {
             tracing::info!(%vault_id, "another node has restored the vault of the stored snapshot: this node joins its cluster instead");
             self.move_stored_snapshot_away();
@@ -166,19 +159,18 @@ impl VaultNode {
         config: &SealConfig,
         root: &RootKey,
     ) -> Result<bool, ApiError> {
-        let ours = |awaited: &StoredSnapshot| awaited.config == *config;
-        if !self.stored_snapshot.lock().as_ref().is_some_and(ours) {
+        if self.restore.stored_config.lock().as_ref() != Some(config) {
             return Ok(false);
         }
         let (node, config, root) = (Arc::clone(&self), config.clone(), root.duplicate());
         // The caller may be aborted by new key shares. The restore must not be.
         let work = tokio::spawn(async move {
-            let _guard = node.restoring.lock().await;
+            let _guard = node.restore.running.lock().await;
             if node.replica().is_some() {
                 return Ok(true);
             }
             // The snapshot may have been moved away in the meantime.
-            if !node.stored_snapshot.lock().as_ref().is_some_and(|awaited| awaited.config == config) {
+            if node.restore.stored_config.lock().as_ref() != Some(&config) {
                 return Ok(false);
             }
             node.create_cluster_from_snapshot(&config, root).await
@@ -206,14 +198,14 @@ impl VaultNode {
         let _init_lock = match self.lock_init(Some(config.vault_id)).await {
             Ok(guard) => guard,
             Err(InitRefused(why)) => {
-                self.record_join_error(why);
+                self.join.record_error(why);
                 return Ok(false);
             }
         };
         let cluster = self.new_cluster().map_err(|e| ApiError::internal("creating a cluster", &e))?;
         let restored = self.restore_into(config, root, keyring, sealed_keyring, cluster);
         let records = self.create_cluster("the restore", restored).await?;
-        self.stored_snapshot.lock().take();
+        self.restore.stored_config.lock().take();
         drop(Upload::at(self.stored_snapshot_path()));
         metrics::counter!("keystead_backup_restored_total").increment(1);
         let seconds = began.elapsed().as_secs_f64();

@@ -16,7 +16,7 @@ use std::{
 use keystead_raft::{Application as _, Replica};
 use keystead_storage::{DataDir, write_file_durably};
 
-use super::new_node::{STORED_SNAPSHOT, StoredSnapshot};
+use super::new_node::STORED_SNAPSHOT;
 use crate::{
     logical::error::ApiError,
     node::{
@@ -54,7 +54,7 @@ pub(in crate::node) fn is_replacement_pending(dir: &DataDir) -> Result<bool, Sta
 impl VaultNode {
     /// Decrypts the root key of a snapshot with this node's seals. `None` if none of them can.
     /// A failure is not recorded, because it says nothing about the health of the seal.
-    pub(in crate::node) async fn root_key_from_seals(&self, config: &SealConfig) -> Option<RootKey> {
+    pub(super) async fn root_key_from_seals(&self, config: &SealConfig) -> Option<RootKey> {
         for seal in self.settings.seals.all() {
             for entry in config.auto_seals().filter(|(entry, _)| entry.kind() == seal.kind()) {
                 match config.unwrap_root_with_seal(&**seal, entry).await {
@@ -72,7 +72,7 @@ impl VaultNode {
     ///
     /// # Errors
     /// If it cannot be saved. Nothing must be restored then.
-    pub(in crate::node) async fn save_state_before_restore(&self) -> Result<(), ApiError> {
+    pub(super) async fn save_state_before_restore(&self) -> Result<(), ApiError> {
         let (meta, archive) = self.take_snapshot().await?.send();
         let (node, dir) = (self.arc(), self.data_dir().join(BACKUPS));
         let file = format!("{:013}.snap", meta.keystead.created_ms);
@@ -95,7 +95,7 @@ impl VaultNode {
 
     /// Whether this node can become the vault with seal configuration `config`, and unseal it later.
     /// `seal_opens` tells whether one of its seals has decrypted the root key.
-    pub(in crate::node) fn can_become_other_vault(
+    pub(super) fn can_become_other_vault(
         &self,
         replica: &Replica,
         config: &SealConfig,
@@ -111,7 +111,7 @@ impl VaultNode {
     }
 
     /// Seals this node and stops its cluster. The node then waits for the keys of the snapshot.
-    pub(in crate::node) async fn become_other_vault(
+    pub(super) async fn become_other_vault(
         &self,
         archive: &Path,
         config: SealConfig,
@@ -125,7 +125,7 @@ impl VaultNode {
             snapshot = %self.stored_snapshot_path().display(),
             "this node is sealed until it has the keys of the snapshot; to keep the previous data instead, stop it, remove the snapshot and start it"
         );
-        *self.stored_snapshot.lock() = Some(StoredSnapshot { config });
+        *self.restore.stored_config.lock() = Some(config);
         let replica = self.replica.write().take();
         self.drop_keys();
         let node = self.arc();
@@ -136,7 +136,7 @@ impl VaultNode {
             }
             metrics::gauge!("vault_core_unsealed").set(0.0);
             metrics::gauge!("vault_core_active").set(0.0);
-            node.auto_unseal_allowed.send_replace(true);
+            node.unseal.allow_auto_unseal();
             node.spawn_auto_unseal();
         });
         stopped.await.map_err(|e| ApiError::internal("stopping the cluster", &e))
@@ -161,14 +161,14 @@ impl VaultNode {
     /// Fences this node if it has lost the snapshot that was to replace its data.
     /// It would otherwise look empty, and a new vault could overwrite its identity.
     pub(in crate::node) fn fence_if_snapshot_missing(&self) {
-        if self.has_data_to_replace() && self.stored_snapshot.lock().is_none() {
+        if self.has_data_to_replace() && self.restore.stored_config.lock().is_none() {
             self.fence("the snapshot of the forced restore cannot be used, see the log; restart this node");
         }
     }
 
     /// Removes the data that the stored snapshot replaces, if there are any.
     /// The caller has verified the snapshot with its root key.
-    pub(in crate::node) async fn remove_old_data(&self) -> Result<(), ApiError> {
+    pub(super) async fn remove_old_data(&self) -> Result<(), ApiError> {
         if !self.has_data_to_replace() {
             return Ok(());
         }

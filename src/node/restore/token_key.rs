@@ -58,7 +58,7 @@ impl RestoredTokenKey {
 }
 
 /// Returns the restored token key, or else the one from the keyring.
-pub(in crate::node) fn key_in_use(
+pub(super) fn key_in_use(
     restored: Option<RestoredTokenKey>,
     barrier: &Barrier,
     vault_id: VaultId,
@@ -68,7 +68,7 @@ pub(in crate::node) fn key_in_use(
 }
 
 /// Reads the record from a verified snapshot archive, which `barrier` decrypts.
-pub(in crate::node) async fn find_in_snapshot(
+pub(super) async fn find_in_snapshot(
     archive: &Path,
     barrier: &Barrier,
 ) -> Result<Option<RestoredTokenKey>, ApiError> {

@@ -24,10 +24,7 @@ impl VaultNode {
 
     /// Returns the replicated seal configuration and the version of its record.
     /// Verifies it with the root key.
-    pub(in crate::node) fn signed_config(
-        &self,
-        root: &RootKey,
-    ) -> Result<Option<(SealConfig, Version)>, String> {
+    pub(super) fn signed_config(&self, root: &RootKey) -> Result<Option<(SealConfig, Version)>, String> {
         let Some(replica) = self.replica() else { return Ok(None) };
         let record = replica.state().get(&records::seal_config_key()).map_err(|e| e.to_string())?;
         let Some(record) = record else { return Ok(None) };

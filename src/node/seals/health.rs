@@ -5,11 +5,11 @@
 //! new or whose key was rotated.
 
 use std::{
-    sync::{Arc, Weak, atomic::Ordering},
+    sync::{Arc, Weak},
     time::{Duration, Instant},
 };
 
-use keystead_raft::{Consensus as _, RESTART_TEST_TIMEOUT};
+use keystead_raft::Consensus as _;
 use tokio::sync::watch;
 
 use crate::{
@@ -35,7 +35,7 @@ pub async fn check_seals_regularly(node: Weak<VaultNode>, mut stopping: watch::R
         }
         let Some(node) = node.upgrade() else { return };
         // A sealed node uses its seals anyway.
-        if node.keys.read().is_none() {
+        if !node.keys.is_unsealed() {
             wait = FIRST;
             continue;
         }
@@ -47,27 +47,6 @@ pub async fn check_seals_regularly(node: Weak<VaultNode>, mut stopping: watch::R
 }
 
 impl VaultNode {
-    /// Tests the seals and the configuration now, for `sys/ha/safe-to-stop`.
-    /// Callers that arrive during a test share the next test.
-    pub(in crate::node) async fn test_seals_and_configuration(&self) {
-        let asked = Instant::now();
-        let mut tested = self.restart_tested.lock().await;
-        if tested.is_some_and(|began| began >= asked) {
-            return;
-        }
-        let began = Instant::now();
-        if let Some(is_bad) = self.configuration_check.get().cloned() {
-            self.set_configuration_bad(tokio::task::spawn_blocking(move || is_bad()).await.unwrap_or(true));
-        }
-        if !self.settings.seals.enabled().is_empty()
-            && tokio::time::timeout(RESTART_TEST_TIMEOUT, self.check_seals()).await.is_err()
-        {
-            tracing::warn!("the seals did not all answer within {RESTART_TEST_TIMEOUT:?}");
-            self.seals_down.store(true, Ordering::Relaxed);
-        }
-        *tested = Some(began);
-    }
-
     /// Tests every auto seal once. False if one works but has not encrypted the root key yet.
     pub(in crate::node) async fn check_seals(&self) -> bool {
         let mut wrapped = true;
@@ -96,7 +75,7 @@ impl VaultNode {
         }
         let config = self.seal_configs().unwrap_or_default().pop();
         let down = config.is_some_and(|config| self.settings.seals.are_down(&config));
-        self.seals_down.store(down, Ordering::Relaxed);
+        self.readiness.set_seals_down(down);
         if let Err(why) =
             self.remove_wraps("that are disabled", |name| self.settings.seals.is_disabled(name)).await
         {

@@ -81,10 +81,10 @@ impl VaultNode {
         let deadline = tokio::time::Instant::now() + CONFIRM_WAIT;
         let has_leader =
             || self.replica().is_some_and(|replica| replica.leadership().borrow().leader.is_some());
-        while (self.keys.read().is_none() || !has_leader()) && tokio::time::Instant::now() < deadline {
+        while (!self.keys.is_unsealed() || !has_leader()) && tokio::time::Instant::now() < deadline {
             tokio::time::sleep(FIRST_PAUSE).await;
         }
-        if self.keys.read().is_some() {
+        if self.keys.is_unsealed() {
             // Try twice, because the periodic check may change the seal configuration at the same
             // time.
             let done = self.check_seals().await || self.check_seals().await;
@@ -136,7 +136,7 @@ impl VaultNode {
             let mut pause = FIRST_PAUSE;
             loop {
                 let Some(node) = node.upgrade() else { return };
-                if node.keys.read().is_none() && !node.is_unsealing() {
+                if !node.keys.is_unsealed() && !node.unseal.is_in_progress() {
                     return;
                 }
                 match node.try_migration(&approved).await {
@@ -161,7 +161,7 @@ impl VaultNode {
     /// Carries out the migration if this node is the leader.
     /// Returns whether the migration is complete.
     async fn try_migration(&self, approved: &ApprovedMigration) -> Result<bool, String> {
-        let (Some(replica), Some(keys)) = (self.replica(), self.keys.read().clone()) else {
+        let (Some(replica), Some(keys)) = (self.replica(), self.keys.current()) else {
             return Ok(false);
         };
         let Some((config, version)) = self.signed_config(keys.root())? else { return Ok(false) };

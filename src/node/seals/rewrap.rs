@@ -81,7 +81,7 @@ impl VaultNode {
 
     /// Returns the verified seal configuration and the root key.
     fn verified_config(&self) -> Result<(SealConfig, RootKey), ApiError> {
-        let keys = self.keys.read().clone().ok_or(ApiError::Sealed)?;
+        let keys = self.keys.current().ok_or(ApiError::Sealed)?;
         let config = self.signed_config(keys.root()).map_err(ApiError::Internal)?;
         let (config, _) = config.ok_or(ApiError::Sealed)?;
         Ok((config, keys.root().duplicate()))
@@ -141,8 +141,8 @@ impl VaultNode {
 
     /// Encrypts the root key with `seal`, and replaces its previous copy. False if nothing changed.
     /// That is so if this node is not the leader, or if another change interfered.
-    pub(in crate::node) async fn wrap_by(&self, seal: &Arc<dyn AutoSeal>) -> Result<bool, String> {
-        let (Some(replica), Some(keys)) = (self.replica(), self.keys.read().clone()) else {
+    pub(super) async fn wrap_by(&self, seal: &Arc<dyn AutoSeal>) -> Result<bool, String> {
+        let (Some(replica), Some(keys)) = (self.replica(), self.keys.current()) else {
             return Ok(false);
         };
         if !replica.leadership().borrow().is_self {
@@ -167,13 +167,13 @@ impl VaultNode {
 
     /// Removes the root key copies of the seals for which `is_removed` returns true, on the leader.
     /// Does nothing if no usable copy would remain. `which` describes the seals in the log.
-    pub(in crate::node) async fn remove_wraps(
+    pub(super) async fn remove_wraps(
         &self,
         which: &str,
         is_removed: impl Fn(&str) -> bool,
     ) -> Result<(), String> {
         let seals = &self.settings.seals;
-        let (Some(replica), Some(keys)) = (self.replica(), self.keys.read().clone()) else { return Ok(()) };
+        let (Some(replica), Some(keys)) = (self.replica(), self.keys.current()) else { return Ok(()) };
         if !replica.leadership().borrow().is_self {
             return Ok(());
         }

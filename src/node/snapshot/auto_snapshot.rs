@@ -113,7 +113,7 @@ impl VaultNode {
     /// Starts the scheduled snapshots that are due, on the leader.
     /// Updates the summary on every unsealed node.
     pub(in crate::node) fn start_due_snapshots(self: Arc<Self>, in_progress: &mut SnapshotsInProgress) {
-        let core = self.core().filter(|_| self.keys.read().is_some());
+        let core = self.core().filter(|_| self.keys.is_unsealed());
         let (Some(core), Some(replica)) = (core, self.replica()) else {
             // Snapshots in progress use keys, and their results could not be written.
             *in_progress = SnapshotsInProgress::default();
@@ -161,7 +161,7 @@ impl VaultNode {
     /// Replaces the summary of the snapshot schedules.
     /// The metrics of a deleted schedule become NaN, so that they cause no alert.
     fn set_snapshot_summary(&self, summary: AutoSnapshotSummary) {
-        let before = std::mem::replace(&mut *self.auto_snapshots.lock(), summary.clone());
+        let before = std::mem::replace(&mut *self.snapshot.summary.lock(), summary.clone());
         for name in before.names.iter().filter(|name| !summary.names.contains(name)) {
             set_metrics(name, f64::NAN, f64::NAN);
         }

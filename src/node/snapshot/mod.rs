@@ -2,6 +2,8 @@
 //!
 //! The state is frozen between two log entries, and read at the speed of the client while writes
 //! continue. The archive is not stored on this node. Writes have priority over the snapshot.
+//!
+//! `auto_snapshot` takes snapshots on a schedule, and `store` keeps them in a directory or bucket.
 
 pub(super) mod auto_snapshot;
 pub(super) mod store;
@@ -48,6 +50,21 @@ const CHUNK_BYTES: usize = 256 << 10;
 /// machine. This limits a snapshot to about 20 MB/s.
 const WRITE_PAUSE: Duration = Duration::from_millis(10);
 
+/// The snapshot in progress, and the results of the scheduled ones.
+#[derive(Default)]
+pub(super) struct SnapshotState {
+    /// Held while a snapshot is being sent. A node sends one at a time.
+    sending: Arc<tokio::sync::Mutex<()>>,
+    summary: parking_lot::Mutex<auto_snapshot::AutoSnapshotSummary>,
+}
+
+impl SnapshotState {
+    /// Returns the results of the latest scheduled snapshots.
+    pub fn summary(&self) -> auto_snapshot::AutoSnapshotSummary {
+        self.summary.lock().clone()
+    }
+}
+
 impl VaultNode {
     /// Streams a snapshot of the whole vault. It contains all writes acknowledged before the call.
     ///
@@ -69,11 +86,11 @@ impl VaultNode {
     /// As [`save_snapshot`](Self::save_snapshot).
     pub(super) async fn take_snapshot(&self) -> Result<FrozenSnapshot, ApiError> {
         let replica = self.replica().ok_or(ApiError::Sealed)?;
-        let lock = tokio::time::timeout(QUEUE_TIMEOUT, self.snapshot_lock.clone().lock_owned());
+        let lock = tokio::time::timeout(QUEUE_TIMEOUT, self.snapshot.sending.clone().lock_owned());
         let guard = lock.await.map_err(|_| {
             ApiError::Busy("another snapshot is being taken from this node; try again later".to_owned())
         })?;
-        let keys = self.keys.read().clone().ok_or(ApiError::Sealed)?;
+        let keys = self.keys.current().ok_or(ApiError::Sealed)?;
         replica.read_barrier().await.map_err(|_| ApiError::NoLeader)?;
         let failed = |error: &dyn std::fmt::Display| ApiError::internal("taking a snapshot", error);
         let space = self.settings.dir.disk().space().refresh().map_err(|e| failed(&e))?;
@@ -94,7 +111,7 @@ impl VaultNode {
             return Err(no_room(space.free_bytes));
         }
         // The metadata must name the root key that the state is encrypted with.
-        if self.keys.read().as_ref().is_none_or(|now| now.root_generation() != keys.root_generation()) {
+        if self.keys.current().is_none_or(|now| now.root_generation() != keys.root_generation()) {
             return Err(ApiError::Busy(
                 "the root key was replaced in the meantime; take the snapshot again".to_owned(),
             ));

@@ -119,7 +119,7 @@ async fn snapshot_from_before_a_rekey_is_verified_with_its_old_keys() {
     let body = [&[1][..], &config.root_commitment, root.expose()].concat();
     f.node.receive_root_key(keystead_raft::Peer { raft_id: 1, node_id: "n2".into() }, &body).unwrap();
     VaultNode::replica(&f.node).unwrap().propose(txn).await.unwrap();
-    let now = f.node.keys.read().clone().unwrap();
+    let now = f.node.keys.current().unwrap();
     assert_eq!((then.root_generation(), now.root_generation()), (1, 2));
     f.node.verify_stored(&store, "x", then).await.unwrap();
     let other = f.node.verify_stored(&store, "x", now).await;

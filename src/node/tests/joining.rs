@@ -63,7 +63,7 @@ async fn manually_named_nodes_are_limited_and_do_not_prevent_init() {
     let refused = join(&f.node, "http://127.0.0.1:99".to_owned()).await.unwrap_err().to_string();
     assert!(refused.contains("8 other nodes were named already"), "{refused}");
     assert_eq!(join(&f.node, address).await, Ok(false), "it was named before");
-    assert_eq!(f.node.targets.read().len(), MAX_TARGETS);
+    assert_eq!(f.node.join.targets().len(), MAX_TARGETS);
 
     while asked.try_recv().is_ok() {}
     let first = asked.recv().await.unwrap();
@@ -80,7 +80,7 @@ async fn case_25_claim_of_another_cluster_is_accepted_once() {
     let f = fixture().await;
     let out = init(&f.node).await;
     unseal_all(&f.node, &out).await;
-    let keys = f.node.keys.read().clone().unwrap();
+    let keys = f.node.keys.current().unwrap();
     let document = f.node.raft_epoch(&Map::new()).unwrap();
     let challenge = STANDARD.decode(document["challenge"].as_str().unwrap()).unwrap();
     let receiver = document["process_id"].as_str().unwrap().as_bytes();

@@ -83,7 +83,7 @@ async fn listener_can_require_the_nonce_to_reset_shares() {
 /// Changes the keyring as another leader would.
 async fn change_keyring(node: &VaultNode, change: impl FnOnce(&mut Keyring)) {
     let replica = VaultNode::replica(node).unwrap();
-    let keys = node.keys.read().clone().unwrap();
+    let keys = node.keys.current().unwrap();
     let config = node.seal_configs().unwrap().pop().unwrap();
     let (_, sealed) = records::keyring(&*replica.state()).unwrap().unwrap();
     let mut keyring = keys.open_keyring(&sealed).unwrap();

@@ -22,17 +22,18 @@ impl VaultNode {
         }
         let node = Arc::downgrade(&self);
         let mut stopping = self.stopping.subscribe();
-        let mut wanted = self.auto_unseal_allowed.subscribe();
+        let mut sealed_by_operator = self.unseal.sealed_by_operator.subscribe();
         drop(self);
         tokio::spawn(async move {
             let mut pause = FIRST_PAUSE;
             loop {
                 let Some(node) = node.upgrade() else { return };
-                if !*node.auto_unseal_allowed.borrow() || node.keys.read().is_some() {
+                if *node.unseal.sealed_by_operator.borrow() || node.keys.is_unsealed() {
                     return;
                 }
                 // An unseal in progress may wait for a leader.
-                let tried = if node.is_unsealing() { Tried::Nothing } else { node.try_seals().await };
+                let tried =
+                    if node.unseal.is_in_progress() { Tried::Nothing } else { node.try_seals().await };
                 pause = match tried {
                     Tried::Unsealed | Tried::Nothing => FIRST_PAUSE,
                     Tried::Failed => (pause * 2).min(LONGEST_PAUSE),
@@ -40,7 +41,7 @@ impl VaultNode {
                 drop(node);
                 tokio::select! {
                     _ = stopping.wait_for(|stop| *stop) => return,
-                    _ = wanted.wait_for(|wanted| !*wanted) => return,
+                    _ = sealed_by_operator.wait_for(|sealed| *sealed) => return,
                     () = tokio::time::sleep(jittered(pause, random_array())) => {}
                 }
             }
@@ -84,7 +85,7 @@ impl VaultNode {
         let seals = &self.settings.seals;
         // A seal that needs an operator is used, too. It does not repeat dangerous calls, such as a
         // login with a wrong PIN.
-        let joins = self.replica().is_none() && self.stored_snapshot.lock().is_none();
+        let joins = self.replica().is_none() && self.restore.stored_config().is_none();
         let root = match joins {
             true => config.unwrap_root_to_join(seal, entry).await,
             false => config.unwrap_root_with_seal(seal, entry).await,
@@ -113,7 +114,7 @@ impl VaultNode {
     async fn unseal_with_root_key(&self, config: SealConfig, root: RootKey, seal: &str) -> Tried {
         let _guard = self.lifecycle.lock().await;
         // In the meantime, an operator may have sealed the node, or unsealed it with keys.
-        if !*self.auto_unseal_allowed.borrow() || self.keys.read().is_some() {
+        if *self.unseal.sealed_by_operator.borrow() || self.keys.is_unsealed() {
             return Tried::Unsealed;
         }
         match self.unseal_and_wait(config, root).await {

@@ -54,8 +54,8 @@ impl VaultNode {
         let nonce = uuid::random();
         let offer =
             PendingClusterUnseal { nonce: nonce.clone(), candidates: Vec::new(), since: Instant::now() };
-        *self.cluster_unseal.lock() = Some(offer);
-        let members = match self.replica().filter(|_| self.keys.read().is_some()) {
+        *self.unseal.cluster_unseal.lock() = Some(offer);
+        let members = match self.replica().filter(|_| self.keys.is_unsealed()) {
             Some(replica) => self.show_members(&replica, &nonce).await,
             None => Vec::new(),
         };
@@ -67,7 +67,7 @@ impl VaultNode {
     /// list.
     async fn show_members(&self, replica: &Replica, nonce: &str) -> Vec<UnsealCandidate> {
         let candidates = reachable_candidates(replica).await;
-        let mut current = self.cluster_unseal.lock();
+        let mut current = self.unseal.cluster_unseal.lock();
         match current.as_mut().filter(|offer| offer.is_valid(nonce)) {
             Some(offer) if offer.candidates.is_empty() => {
                 (offer.candidates, offer.since) = (candidates, Instant::now());
@@ -89,10 +89,9 @@ impl VaultNode {
         nonce: &str,
         node_ids: Option<Vec<String>>,
     ) -> Result<Vec<UnsealCandidate>, ApiError> {
-        let replica = self.replica().ok_or(ApiError::Sealed)?;
-        let keys = self.keys.read().clone().ok_or(ApiError::Sealed)?;
+        let (replica, keys) = self.replica_and_keys()?;
         if node_ids.as_ref().is_some_and(Vec::is_empty) {
-            if !self.cluster_unseal.lock().as_ref().is_some_and(|offer| offer.is_valid(nonce)) {
+            if !self.unseal.cluster_unseal.lock().as_ref().is_some_and(|offer| offer.is_valid(nonce)) {
                 return Err(invalid_nonce());
             }
             return Ok(self.show_members(&replica, nonce).await);
@@ -121,7 +120,7 @@ impl VaultNode {
     }
 
     fn take_offer(&self, nonce: &str) -> Result<PendingClusterUnseal, ApiError> {
-        let mut current = self.cluster_unseal.lock();
+        let mut current = self.unseal.cluster_unseal.lock();
         current.take_if(|offer| offer.is_valid(nonce)).ok_or_else(invalid_nonce)
     }
 
@@ -132,7 +131,7 @@ impl VaultNode {
     pub(in crate::node) async fn unseal_by_member(&self, peer: &Peer, body: &[u8]) -> Result<(), String> {
         let (commitment, root) = rotation::decode(body).ok_or("the root key cannot be decoded")?;
         let _guard = self.lifecycle.lock().await;
-        if self.keys.read().is_some() {
+        if self.keys.is_unsealed() {
             return Ok(());
         }
         if let Some(reason) = self.fence_reason() {
@@ -150,7 +149,7 @@ impl VaultNode {
         config.verify(&root).map_err(|e| e.to_string())?;
         tracing::info!(by = peer.node_id, "another member unseals this node for the key holders");
         metrics::counter!("keystead_seal_opened_by_member_total").increment(1);
-        self.progress.lock().reset();
+        self.unseal.forget_shares();
         self.unseal_and_wait(config, root).await.map_err(|error| error.to_string())?;
         match self.seal_status().sealed {
             true => Err("it is still unsealing".to_owned()),

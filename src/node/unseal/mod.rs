@@ -1,7 +1,10 @@
 //! `sys/unseal` and `sys/seal`.
+//!
+//! Read [`VaultNode::submit_share`] first. `auto_unseal` gets the root key from a seal, and
+//! `cluster_unseal` from another member. Both continue in [`VaultNode::unseal_and_wait`].
 
-pub(super) mod auto_unseal;
-pub(super) mod cluster_unseal;
+mod auto_unseal;
+mod cluster_unseal;
 pub(super) mod progress;
 
 use std::{
@@ -15,7 +18,9 @@ use std::{
 use keystead_limits::LogRateLimiter;
 use keystead_raft::{Application, Consensus as _, Replica};
 use keystead_storage::{StorageError, Version};
+use parking_lot::Mutex;
 use subtle::ConstantTimeEq as _;
+use tokio::{sync::watch, task::AbortHandle};
 
 use super::{
     ClusterName, VaultKeys, VaultNode, join::joining::JOIN_RETRY_INTERVAL, key_holders::break_glass,
@@ -47,6 +52,48 @@ const RETRY: Duration = Duration::from_millis(100);
 /// Last words of a join error for which the operator need not do anything.
 const WILL_RETRY: &str = "will retry.";
 
+/// The progress of an unseal of this node.
+#[derive(Default)]
+pub(super) struct UnsealState {
+    shares: Mutex<progress::EnteredShares>,
+    resets: Mutex<progress::ResetLimits>,
+    /// The unseal in progress.
+    task: Mutex<Option<AbortHandle>>,
+    /// Pending unseal of the other members.
+    cluster_unseal: Mutex<Option<cluster_unseal::PendingClusterUnseal>>,
+    /// True from `sys/seal` until the next start. The seals must not unseal this node then.
+    sealed_by_operator: watch::Sender<bool>,
+}
+
+impl UnsealState {
+    /// Returns the number of entered key shares, and their nonce.
+    pub fn progress(&self) -> (u32, String) {
+        let shares = self.shares.lock();
+        (shares.count(), shares.nonce())
+    }
+
+    /// Whether this node has enough key shares, and is now unsealing or joining its cluster.
+    pub fn is_in_progress(&self) -> bool {
+        self.task.lock().as_ref().is_some_and(|task| !task.is_finished())
+    }
+
+    /// Lets the seals unseal this node again after `sys/seal`.
+    pub fn allow_auto_unseal(&self) {
+        self.sealed_by_operator.send_replace(false);
+    }
+
+    /// Removes the entered key shares.
+    pub fn forget_shares(&self) {
+        self.shares.lock().reset();
+    }
+
+    /// Removes the entered key shares and the pending unseal of the other members.
+    pub fn clear(&self) {
+        self.cluster_unseal.lock().take();
+        self.forget_shares();
+    }
+}
+
 impl VaultNode {
     /// Handles `sys/unseal`: adds one key share, or removes those entered so far.
     /// The last share unseals the node.
@@ -55,7 +102,7 @@ impl VaultNode {
             self.wait_for_cluster().await;
         }
         let one = self.lifecycle.lock().await;
-        let unsealed = self.keys.read().is_some();
+        let unsealed = self.keys.is_unsealed();
         if let Some(reset) = request.reset {
             return self.reset_shares(&reset, unsealed);
         }
@@ -106,7 +153,7 @@ impl VaultNode {
             None => config.shamir().map(|(_, set)| set),
         };
         let threshold = set.map_or(1, |set| set.threshold);
-        let points = self.progress.lock().add(config.vault_id, config.root_generation, share, threshold);
+        let points = self.unseal.shares.lock().add(config.vault_id, config.root_generation, share, threshold);
         let Some(points) = points else { return Ok(self.seal_status()) };
         if let Some(migration) = migration {
             let (root, approved) = self.approve_migration(migration, &config, &points).await?;
@@ -138,10 +185,7 @@ impl VaultNode {
     /// Removes the key shares entered so far. As in Vault, this needs no token.
     /// So the number of resets is limited, with a separate limit for clients that send the nonce.
     fn reset_shares(&self, reset: &ResetRequest, unsealed: bool) -> Result<SealStatus, ApiError> {
-        let (shares, nonce) = {
-            let progress = self.progress.lock();
-            (progress.count(), progress.nonce())
-        };
+        let (shares, nonce) = self.unseal.progress();
         if unsealed && shares == 0 {
             return Err(ApiError::invalid("vault is unsealed"));
         }
@@ -149,13 +193,13 @@ impl VaultNode {
         // After the last share the nonce is no longer valid, but the unseal in progress can be
         // reset.
         let has_nonce = shares > 0 && bool::from(reset.nonce.as_bytes().ct_eq(nonce.as_bytes()));
-        let pending = shares > 0 || self.is_unsealing();
+        let pending = shares > 0 || self.unseal.is_in_progress();
         if pending && !has_nonce && reset.nonce_required {
             let text = "on this listener a reset needs the nonce of the entered shares. \
                         The response to each share has it";
             return Err(ApiError::Forbidden(text.to_owned()));
         }
-        if pending && !self.resets.lock().allow(has_nonce, Instant::now()) {
+        if pending && !self.unseal.resets.lock().allow(has_nonce, Instant::now()) {
             static LOG_LIMIT: LogRateLimiter = LogRateLimiter::new();
             if let Some(times) = LOG_LIMIT.check() {
                 tracing::warn!(
@@ -172,37 +216,32 @@ impl VaultNode {
             tracing::warn!(from, shares, "the entered shares were reset");
             metrics::counter!("keystead_seal_resets_total").increment(1);
         }
-        self.progress.lock().reset();
+        self.unseal.forget_shares();
         self.abort_unseal();
         if !unsealed {
-            self.cluster_unseal.lock().take();
+            self.unseal.cluster_unseal.lock().take();
         }
         Ok(self.seal_status())
     }
 
     /// Aborts the unseal in progress and drops its keys.
     fn abort_unseal(&self) {
-        let mut task = self.unsealing.lock();
+        let mut task = self.unseal.task.lock();
         if let Some(task) = task.take() {
             task.abort();
         }
         // A restore in progress signs its entries with these keys.
-        if self.restoring.try_lock().is_ok() {
-            self.provisional.write().take();
+        if self.restore.try_lock().is_some() {
+            self.keys.set_provisional(None);
         }
-    }
-
-    /// Whether this node has enough key shares, and is now unsealing or joining its cluster.
-    pub(super) fn is_unsealing(&self) -> bool {
-        self.unsealing.lock().as_ref().is_some_and(|task| !task.is_finished())
     }
 
     /// Unseals the node with the root key. Waits for at most five seconds.
     /// After that, the unseal continues in the background.
-    pub(super) async fn unseal_and_wait(&self, config: SealConfig, root: RootKey) -> Result<(), ApiError> {
+    async fn unseal_and_wait(&self, config: SealConfig, root: RootKey) -> Result<(), ApiError> {
         let task = {
             // The lock is held until the handle is stored, because the task checks for it.
-            let mut present = self.unsealing.lock();
+            let mut present = self.unseal.task.lock();
             let task = tokio::spawn(self.arc().unseal_with(config, root));
             // New key shares replace an unseal that still waits.
             if let Some(former) = present.replace(task.abort_handle()) {
@@ -215,7 +254,7 @@ impl VaultNode {
             Ok(Err(panicked)) => Err(ApiError::internal("unsealing the node", &panicked)),
             // The unseal continues. A joining node may have to wait for a leader, or until it can
             // replace its old member. The seal status shows that.
-            Err(_) => match self.last_join_error().filter(|_| self.replica().is_none()) {
+            Err(_) => match self.join.last_error().filter(|_| self.replica().is_none()) {
                 Some(error) if !error.ends_with(WILL_RETRY) => Err(ApiError::Internal(format!(
                     "failed to join raft cluster: {error}. The unseal keys were accepted, and this node {WILL_RETRY}"
                 ))),
@@ -314,18 +353,18 @@ impl VaultNode {
         keys: &Arc<VaultKeys>,
         read: Version,
     ) -> Result<bool, ApiError> {
-        let _guard = self.reloading.lock();
+        let _guard = self.keys.pause_reloads();
         let present = records::keyring(&*replica.state());
         let present = present.map_err(|e| ApiError::internal("reading the sealed keys", &e))?;
         let unchanged = present.is_some_and(|(version, _)| version == read);
         // An unseal that was aborted still runs up to its next await, and must not leave keys
         // behind.
-        let task = self.unsealing.lock();
+        let task = self.unseal.task.lock();
         if task.is_none() {
             return Err(ApiError::Sealed);
         }
         if unchanged {
-            *self.provisional.write() = Some(keys.clone());
+            self.keys.set_provisional(Some(keys.clone()));
         }
         Ok(unchanged)
     }
@@ -342,25 +381,7 @@ impl VaultNode {
             // The comparison continues, and fences the node if it finds a difference.
             Err(_) => slowly.store(true, Ordering::Relaxed),
         }
-        // Under this lock, an entry that changes the keyring updates either the provisional keys or
-        // the node's keys.
-        let _guard = self.reloading.lock();
-        let mut current = self.keys.write();
-        let provisional = self.provisional.write().take();
-        if let Some(reason) = self.fence_reason() {
-            return Err(ApiError::Internal(format!("this node is fenced: {reason}")));
-        }
-        // Another unseal was faster, and its keys are up to date.
-        if current.is_some() {
-            return Ok(());
-        }
-        let Some(keys) = provisional.filter(|keys| keys.root_generation() == root_generation) else {
-            let text = "the root key was replaced during the unseal; enter shares of the new one";
-            return Err(ApiError::invalid(text));
-        };
-        *current = Some(keys.with_restored_token_key(&*replica.state())?);
-        self.missed_root_rotation.lock().take();
-        Ok(())
+        self.publish_provisional_keys(replica, root_generation)
     }
 
     /// Verifies the digest of the whole state. If it is wrong, this node stops serving (is fenced).
@@ -399,13 +420,12 @@ impl VaultNode {
     /// Seals this node (`sys/seal`): transfers leadership, then drops the keys.
     pub(super) async fn seal_now(&self) -> Result<(), ApiError> {
         // An auto-unseal that holds the lock ends when the unseal is aborted.
-        self.auto_unseal_allowed.send_replace(false);
+        self.unseal.sealed_by_operator.send_replace(true);
         let _guard = self.lifecycle.lock().await;
         self.abort_unseal();
-        let open = self.keys.read().is_some();
+        let open = self.keys.is_unsealed();
         if !open {
-            self.progress.lock().reset();
-            self.cluster_unseal.lock().take();
+            self.unseal.clear();
             return Ok(());
         }
         let began = Instant::now();
