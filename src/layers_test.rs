@@ -1,4 +1,5 @@
-//! Checks that the imports inside `src/` point down. `docs/design.md` describes the layers.
+//! Checks the structure of the code: imports inside `src/` point down, and form no cycles.
+//! `docs/design.md` describes the layers.
 
 use std::{
     fs,
@@ -7,7 +8,7 @@ use std::{
 
 /// The modules of each layer, from the lowest to the highest. A module may import modules of its
 /// own layer and of lower ones.
-const LAYERS: [&[&str]; 9] = [
+const LAYERS: &[&[&str]] = &[
     &["secret", "barrier", "seal", "config", "client", "telemetry"],
     &["logical"],
     &["state"],
@@ -16,8 +17,13 @@ const LAYERS: [&[&str]; 9] = [
     &["engines", "auth", "audit"],
     &["core"],
     &["api", "node"],
-    &["cli", "server"],
+    &["server"],
+    &["cli"],
 ];
+
+/// Imports that may close a cycle. A token is written and deleted together with its lease and its
+/// count in a quota, and the expiry of the lease revokes the token.
+const ALLOWED_IN_CYCLES: &[(&str, &str)] = &[("token", "lease"), ("token", "quota")];
 
 fn layer(module: &str) -> Option<usize> {
     LAYERS.iter().position(|modules| modules.contains(&module))
@@ -82,30 +88,77 @@ fn modules_of_a_group_are_found() {
     assert_eq!(imports(source), [(2, "a"), (3, "c"), (5, "f"), (7, "i")]);
 }
 
-#[test]
-fn imports_point_down() {
+/// An import of one top-level module by another one.
+struct Import {
+    from: String,
+    to: String,
+    /// File, line and both modules, for the message of a failed test.
+    shown: String,
+}
+
+/// The imports between top-level modules in all code that is not for tests.
+fn all_imports() -> Vec<Import> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
     let mut files = Vec::new();
     source_files(&root, &mut files);
-    let mut upward = Vec::new();
+    let mut all = Vec::new();
     for file in &files {
         let shown = file.strip_prefix(&root).unwrap().to_str().unwrap();
         let module = shown.split('/').next().unwrap().trim_end_matches(".rs");
         if matches!(module, "lib" | "main") {
             continue;
         }
-        let own = layer(module).unwrap_or_else(|| panic!("src/{shown}: add the module to LAYERS"));
+        assert!(layer(module).is_some(), "src/{shown}: add the module to LAYERS");
         let source = fs::read_to_string(file).unwrap();
         let mut source = source.split("#[cfg(test)]\nmod tests {").next().unwrap().to_owned();
         if matches!(shown.split('/').collect::<Vec<_>>()[..], [_] | [_, "mod.rs"]) {
             source = source.replace("super::", "crate::");
         }
         for (line, name) in imports(&source) {
-            if layer(name).is_none_or(|layer| layer <= own) {
-                continue;
+            if name != module && layer(name).is_some() {
+                let shown = format!("src/{shown}:{line}: `{module}` imports `{name}`");
+                all.push(Import { from: module.to_owned(), to: name.to_owned(), shown });
             }
-            upward.push(format!("src/{shown}:{line}: `{module}` imports `{name}`"));
         }
     }
+    all
+}
+
+/// The imports whose target imports their source again, directly or through other modules.
+fn in_cycles(imports: &[Import]) -> Vec<&str> {
+    let returns = |import: &&Import| {
+        let mut reached = vec![&import.to];
+        while let Some(next) =
+            imports.iter().find(|it| reached.contains(&&it.from) && !reached.contains(&&it.to))
+        {
+            reached.push(&next.to);
+        }
+        reached.contains(&&import.from)
+    };
+    imports.iter().filter(returns).map(|import| import.shown.as_str()).collect()
+}
+
+#[test]
+fn cycle_through_a_third_module_is_found() {
+    let imports = [("a", "b"), ("b", "c"), ("c", "a"), ("c", "d")];
+    let imports =
+        imports.map(|(from, to)| Import { from: from.into(), to: to.into(), shown: [from, to].concat() });
+    assert_eq!(in_cycles(&imports), ["ab", "bc", "ca"]);
+}
+
+#[test]
+fn imports_point_down() {
+    let upward = all_imports().into_iter().filter(|import| layer(&import.to) > layer(&import.from));
+    let upward: Vec<_> = upward.map(|import| import.shown).collect();
     assert!(upward.is_empty(), "imports must point down:\n{}", upward.join("\n"));
+}
+
+#[test]
+fn modules_of_one_layer_form_no_cycle() {
+    let mut imports = all_imports();
+    imports.retain(|Import { from, to, .. }| {
+        layer(from) == layer(to) && !ALLOWED_IN_CYCLES.contains(&(from, to))
+    });
+    let cycles = in_cycles(&imports);
+    assert!(cycles.is_empty(), "these imports form a cycle:\n{}", cycles.join("\n"));
 }

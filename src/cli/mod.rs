@@ -12,7 +12,6 @@
 
 #![cfg_attr(test, allow(clippy::unwrap_used))] // in a test, a panic is the report
 
-pub mod certificate;
 pub mod commands;
 mod confirm;
 pub mod data;
@@ -27,13 +26,10 @@ mod request_preview;
 pub mod secret;
 pub mod session;
 mod settings;
-pub mod time;
 pub mod token_helper;
 pub mod ui;
 
 use std::ffi::OsString;
-
-pub use commands::server::ServerArgs;
 
 use crate::client::{Cause, ClientError};
 use crate::seal;

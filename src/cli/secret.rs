@@ -2,10 +2,12 @@
 
 use serde_json::{Map, Value};
 
-use super::data::parse_object;
-use super::output::{self, Document, Format};
-use super::time::Timestamp;
-use super::ui::Ui;
+use super::{
+    data::parse_object,
+    output::{self, Document, Format},
+    ui::Ui,
+};
+use crate::logical::timestamp::Timestamp;
 
 /// A parsed API response of Vault's format, with lease, `data`, `auth` and `wrap_info`.
 ///

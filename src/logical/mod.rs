@@ -17,4 +17,5 @@ pub mod path;
 pub mod request;
 pub mod response;
 pub mod time;
+pub mod timestamp;
 pub mod uuid;

@@ -19,7 +19,6 @@ use super::{
     stop,
 };
 use crate::{
-    cli::{environment::Environment, token_helper::TokenHelper},
     client::{Address, Client, ClientConfig, Token},
     config::{
         ListenAddress, ListenerConfig, ListenerTls, RaftStorageConfig, ServerConfig, StorageConfig,
@@ -125,9 +124,7 @@ fn store_token(args: &ServerArgs, token: &str) {
     if args.dev_no_store_token {
         return;
     }
-    let helper = TokenHelper::from_environment(&Environment::from_process());
-    let stored = helper.and_then(|helper| helper.map_or(Ok(()), |helper| helper.store(&Token::new(token))));
-    if let Err(error) = stored {
+    if let Err(error) = (args.store_token)(&Token::new(token)) {
         tracing::warn!(error, "the root token cannot be stored");
     }
 }

@@ -28,14 +28,50 @@ mod start;
 mod start_tests;
 mod stop;
 
-use std::{io::Write as _, os::unix::fs::MetadataExt as _, path::Path, sync::Arc};
+use std::{
+    io::Write as _,
+    os::unix::fs::MetadataExt as _,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
-pub use crate::cli::ServerArgs;
+use keystead_storage::LogEngineName;
+
 use crate::{
+    client::Token,
     config::{self, LogFormat, LogLevel, ServerConfig},
     secret,
     telemetry::{self, log_file::LogFile, logging},
 };
+
+/// Arguments of the `server` command.
+///
+/// The root token of a development server is on the command line, so it is not treated as a secret.
+#[derive(Clone)]
+pub struct ServerArgs {
+    /// Configuration files and directories, in the order of the flags.
+    pub config: Vec<PathBuf>,
+    /// Whether to run a development server.
+    pub dev: bool,
+    /// Number of nodes of a development cluster, at least 1.
+    pub dev_nodes: u32,
+    /// Engine of the Raft log of the development nodes.
+    pub dev_log_engine: LogEngineName,
+    /// Whether a single development node uses TLS.
+    pub dev_tls: bool,
+    /// Root token of the development server.
+    pub dev_root_token_id: Option<String>,
+    /// API address of the first development node, as `host:port`.
+    pub dev_listen_address: Option<String>,
+    /// Whether `~/.vault-token` stays unchanged, instead of containing the root token.
+    pub dev_no_store_token: bool,
+    /// Stores the root token of a development server for later commands.
+    pub store_token: fn(&Token) -> Result<(), String>,
+    /// Log level. Overrides the configuration.
+    pub log_level: Option<String>,
+    /// Log format. Overrides the configuration.
+    pub log_format: Option<String>,
+}
 
 /// Why the server or an offline command such as `operator raft recover` failed, with the remedy.
 #[derive(Debug)]

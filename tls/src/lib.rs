@@ -12,6 +12,7 @@
 //! - [`ClientTls`] is the client side, for the command line and for nodes that join a cluster.
 //! - [`verify_client_chain`] verifies client certificates for the `cert` auth method.
 //! - [`issue`] creates a CA and certificates for operators without a PKI.
+//! - [`Certificate`] has the fields of a certificate, to show them to an operator.
 //!
 //! # Guarantees
 //! - The cluster port ignores the validity dates of certificates: a wrong clock cannot lock a
@@ -30,6 +31,7 @@ mod cluster_ca;
 mod cluster_port;
 mod error;
 pub mod external_ca;
+mod inspect;
 pub mod issue;
 mod keys;
 mod node_key;
@@ -47,6 +49,7 @@ pub use client_chain::{ChainError, verify_client_chain};
 pub use cluster_ca::ClusterCa;
 pub use cluster_port::{ALPN, ClusterTls, PeerPolicy, channel_binding};
 pub use error::{Error, Result};
+pub use inspect::Certificate;
 pub use keys::certificates_from_pem;
 pub use node_key::NodeKey;
 pub use peer::{ClusterId, NODE_ID_MAX_BYTES, PeerIdentity, PeerName, connected_peer, peer_identity};

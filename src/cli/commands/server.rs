@@ -2,10 +2,12 @@
 
 use std::path::PathBuf;
 
-use keystead_storage::LogEngineName;
-
+use crate::cli::environment::Environment;
 use crate::cli::flags::{Flag, Kind};
+use crate::cli::token_helper::TokenHelper;
 use crate::cli::{Command, Invocation, Outcome};
+use crate::client::Token;
+use crate::server::ServerArgs;
 
 /// Definition of the `server` command.
 pub const COMMANDS: &[Command] = &[Command {
@@ -43,33 +45,6 @@ pub const COMMANDS: &[Command] = &[Command {
     ..Command::DEFAULT
 }];
 
-/// Arguments of the `server` command.
-///
-/// The root token of a development server is on the command line, so it is not treated as a secret.
-#[derive(Clone)]
-pub struct ServerArgs {
-    /// Configuration files and directories, in the order of the flags.
-    pub config: Vec<PathBuf>,
-    /// Whether to run a development server.
-    pub dev: bool,
-    /// Number of nodes of a development cluster, at least 1.
-    pub dev_nodes: u32,
-    /// Engine of the Raft log of the development nodes.
-    pub dev_log_engine: LogEngineName,
-    /// Whether a single development node uses TLS.
-    pub dev_tls: bool,
-    /// Root token of the development server.
-    pub dev_root_token_id: Option<String>,
-    /// API address of the first development node, as `host:port`.
-    pub dev_listen_address: Option<String>,
-    /// Whether `~/.vault-token` stays unchanged, instead of containing the root token.
-    pub dev_no_store_token: bool,
-    /// Log level. Overrides the configuration.
-    pub log_level: Option<String>,
-    /// Log format. Overrides the configuration.
-    pub log_format: Option<String>,
-}
-
 /// Maximum number of nodes of a development cluster.
 const MAX_DEV_NODES: i64 = 99;
 
@@ -100,6 +75,7 @@ fn parse(invocation: &mut Invocation<'_, '_>) -> Result<ServerArgs, i32> {
         dev_root_token_id: text("dev-root-token-id", "DEV_ROOT_TOKEN_ID"),
         dev_listen_address: text("dev-listen-address", "DEV_LISTEN_ADDRESS"),
         dev_no_store_token: flags.bool("dev-no-store-token"),
+        store_token,
         log_level: text("log-level", "LOG_LEVEL"),
         log_format: text("log-format", "LOG_FORMAT"),
     };
@@ -117,10 +93,14 @@ fn parse(invocation: &mut Invocation<'_, '_>) -> Result<ServerArgs, i32> {
     Ok(args)
 }
 
+/// Stores the root token of a development server, as `login` would.
+fn store_token(token: &Token) -> Result<(), String> {
+    TokenHelper::from_environment(&Environment::from_process())?.map_or(Ok(()), |helper| helper.store(token))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::environment::Environment;
     use crate::cli::ui::Ui;
     use crate::cli::{Program, invocation};
 

@@ -4,14 +4,15 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use keystead_tls::{ApiTls, renew_from_s};
+use keystead_tls::{ApiTls, Certificate, renew_from_s};
 
 use super::{Check, cluster_certificate, tcp_listeners};
-use crate::cli::certificate::Certificate;
-use crate::cli::time::Timestamp;
-use crate::client::Address;
-use crate::config::{ListenerTls, ServerConfig, StorageConfig};
-use crate::server::listeners::tls_files;
+use crate::{
+    client::Address,
+    config::{ListenerTls, ServerConfig, StorageConfig},
+    logical::timestamp::Timestamp,
+    server::listeners::tls_files,
+};
 
 const DAY: i64 = 86_400;
 

@@ -3,9 +3,11 @@
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use super::{Check, Status};
-use crate::cli::time::Timestamp;
-use crate::config::{RetryJoin, ServerConfig, StorageConfig};
-use crate::server::{CommandError, start::join_target};
+use crate::{
+    config::{RetryJoin, ServerConfig, StorageConfig},
+    logical::timestamp::Timestamp,
+    server::{CommandError, start::join_target},
+};
 
 /// Timeout of one request.
 const TIMEOUT: Duration = Duration::from_secs(3);

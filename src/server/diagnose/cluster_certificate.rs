@@ -5,9 +5,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use keystead_raft::{Enrolment, EnrolmentError, Identity};
 
 use super::Check;
-use crate::cli::time::Timestamp;
-use crate::config::RaftStorageConfig;
-use crate::node::CertificateExpiry;
+use crate::{config::RaftStorageConfig, logical::timestamp::Timestamp, node::CertificateExpiry};
 
 const NAME: &str = "Check Cluster Certificate";
 const DAY_S: i64 = 86_400;

@@ -6,10 +6,8 @@ use std::time::SystemTime;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
-use super::api::Api;
-use super::{Change, CopyResult, MISSING, Migration, only_in_target};
-use crate::cli::request_error::RequestError;
-use crate::cli::time::Timestamp;
+use super::{Change, CopyResult, MISSING, Migration, api::Api, only_in_target};
+use crate::{cli::request_error::RequestError, logical::timestamp::Timestamp};
 
 /// Number of versions that are kept if neither key nor mount has a setting.
 const DEFAULT_MAX_VERSIONS: u64 = 10;

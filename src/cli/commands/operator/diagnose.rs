@@ -5,13 +5,17 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use serde_json::Value;
 
-use crate::cli::commands::version;
-use crate::cli::flags::{Flag, Kind};
-use crate::cli::output::{self, Document, Format};
-use crate::cli::time::Timestamp;
-use crate::cli::ui::wrap;
-use crate::cli::{Invocation, Outcome};
-use crate::server::diagnose::{self, Check, Status};
+use crate::{
+    cli::{
+        Invocation, Outcome,
+        commands::version,
+        flags::{Flag, Kind},
+        output::{self, Document, Format},
+        ui::wrap,
+    },
+    logical::timestamp::Timestamp,
+    server::diagnose::{self, Check, Status},
+};
 
 /// Flags of `operator diagnose`.
 pub const FLAGS: &[Flag] = &[Flag::new(

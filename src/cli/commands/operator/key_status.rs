@@ -2,10 +2,14 @@
 
 use serde_json::{Map, Value};
 
-use crate::cli::output::{self, Document, Format};
-use crate::cli::session::Session;
-use crate::cli::time::Timestamp;
-use crate::cli::{Invocation, Outcome};
+use crate::{
+    cli::{
+        Invocation, Outcome,
+        output::{self, Document, Format},
+        session::Session,
+    },
+    logical::timestamp::Timestamp,
+};
 
 pub fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
     invocation.expect_args(0)?;

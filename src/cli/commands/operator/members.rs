@@ -2,9 +2,13 @@
 
 use serde_json::Value;
 
-use crate::cli::output::{self, Document, Format};
-use crate::cli::time::Timestamp;
-use crate::cli::{Invocation, Outcome};
+use crate::{
+    cli::{
+        Invocation, Outcome,
+        output::{self, Document, Format},
+    },
+    logical::timestamp::Timestamp,
+};
 
 /// Runs `operator members`, which lists the nodes of the cluster.
 pub fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {

@@ -5,14 +5,19 @@ use std::path::{Path, PathBuf};
 use keystead_tls::{ClusterId, PeerName, external_ca, issue};
 
 use super::{read, write_new};
-use crate::cli::flags::{Flag, Kind};
-use crate::cli::output::{self, Document, Format};
-use crate::cli::time::Timestamp;
-use crate::cli::{Invocation, Outcome};
-use crate::config::RaftStorageConfig;
-use crate::logical::uuid;
-use crate::server::CommandError;
-use crate::server::certificate_request::{self, CertificatePurpose, TargetCluster};
+use crate::{
+    cli::{
+        Invocation, Outcome,
+        flags::{Flag, Kind},
+        output::{self, Document, Format},
+    },
+    config::RaftStorageConfig,
+    logical::{timestamp::Timestamp, uuid},
+    server::{
+        CommandError,
+        certificate_request::{self, CertificatePurpose, TargetCluster},
+    },
+};
 
 const CONFIG: Flag = Flag::new(
     "config",

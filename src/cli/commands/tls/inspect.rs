@@ -2,13 +2,17 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use keystead_tls::Certificate;
 use serde_json::Value;
 
 use super::read;
-use crate::cli::certificate::Certificate;
-use crate::cli::output::{self, Document, Format};
-use crate::cli::time::Timestamp;
-use crate::cli::{Invocation, Outcome};
+use crate::{
+    cli::{
+        Invocation, Outcome,
+        output::{self, Document, Format},
+    },
+    logical::timestamp::Timestamp,
+};
 
 /// Runs `tls inspect`, which shows the certificates in files.
 pub fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {

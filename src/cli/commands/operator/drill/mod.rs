@@ -24,9 +24,9 @@ use crate::{
         flags::{Flag, Kind},
         output::{self, Document, Format},
         session::Session,
-        time::Timestamp,
     },
     config::{self, ListenerConfig, ServerConfig, StorageConfig, TlsVersion},
+    logical::timestamp::Timestamp,
 };
 
 /// Flags of `operator drill`, which rehearses a failover and measures it.

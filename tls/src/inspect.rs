@@ -2,13 +2,14 @@
 
 use std::net::IpAddr;
 
-use keystead_tls::certificates_from_pem;
 use sha2::{Digest, Sha256};
 use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::{GeneralName, ParsedExtension};
 use x509_parser::prelude::FromDer;
 use x509_parser::public_key::PublicKey;
 use x509_parser::x509::SubjectPublicKeyInfo;
+
+use crate::keys::certificates_from_pem;
 
 /// The fields of an X.509 certificate that `tls inspect` shows.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -149,7 +150,7 @@ fn key_type(key: &SubjectPublicKeyInfo<'_>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use keystead_tls::issue;
+    use crate::issue;
 
     fn made() -> Certificate {
         let (ca, key) = issue::create_ca("Test CA").unwrap();
