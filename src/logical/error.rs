@@ -5,7 +5,7 @@ use bincode::{Decode, Encode};
 /// An error that a client receives.
 ///
 /// The variants say what the client can do: correct the request, use another token, or try again.
-/// `api::status` derives the HTTP status and the JSON body from them. Messages never contain a
+/// A front end derives the HTTP status and the response body from them. Messages never contain a
 /// value that the client has sent, because errors end up in logs and terminals.
 ///
 /// In a variant `XBecause`, the text explains the error `X`.

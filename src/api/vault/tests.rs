@@ -1,6 +1,10 @@
 //! Tests of the HTTP API over real sockets.
 
-use std::{io::Write as _, net::TcpListener, sync::Arc};
+use std::{
+    io::{self, Write as _},
+    net::{SocketAddr, TcpListener},
+    sync::Arc,
+};
 
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -9,11 +13,13 @@ use tokio::{
     task::JoinHandle,
 };
 
-use super::*;
-use crate::core::test_replica::{ROOT, TestNode, cluster, leader};
+use crate::{
+    api::listener::*,
+    core::test_replica::{ROOT, TestNode, cluster, leader},
+};
 
 /// A listener of the API for tests, with its own node.
-pub(super) struct Server {
+pub(in crate::api) struct Server {
     pub address: SocketAddr,
     pub node: TestNode,
     stop: watch::Sender<bool>,
@@ -21,7 +27,7 @@ pub(super) struct Server {
 }
 
 /// An HTTP response as a test sees it.
-pub(super) struct TestResponse {
+pub(in crate::api) struct TestResponse {
     pub status: u16,
     pub head: String,
     pub body: String,

@@ -5,11 +5,9 @@ use std::{net::SocketAddr, sync::Arc};
 use http::{HeaderMap, Method, Version, header, request::Parts};
 use serde_json::{Map, Value};
 
-use super::{
-    http::ClientInfo,
-    listener_rules::{ListenerRules, client_ip},
-};
+use super::ClientInfo;
 use crate::{
+    api::listener::rules::{ListenerRules, client_ip},
     config::KeyHolderRestrictions,
     core::pipeline::{canonical, context::RequestContext},
     logical::{
@@ -154,7 +152,7 @@ fn operation(method: &Method, query: &mut Map<String, Value>) -> Result<Operatio
 }
 
 /// Returns a header, if it is text.
-pub(super) fn text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
+pub(in crate::api) fn text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     headers.get(name).and_then(|value| value.to_str().ok())
 }
 

@@ -16,8 +16,9 @@ use http_body_util::BodyExt as _;
 use serde_json::Value;
 use tokio::sync::mpsc;
 
-use super::{drain_body::drain, listener_rules::ListenerRules, request_head::text};
+use super::{drain_body::drain, rules::ListenerRules};
 use crate::{
+    api::vault::request_head::text,
     backup,
     core::{
         Core,

@@ -45,7 +45,7 @@ pub struct ListenerRules {
 
 impl ListenerRules {
     /// Whether the address is a trusted proxy, which sends the requests of several clients.
-    pub(super) fn is_trusted_proxy(&self, address: IpAddr) -> bool {
+    pub(in crate::api) fn is_trusted_proxy(&self, address: IpAddr) -> bool {
         self.x_forwarded_for.authorized.iter().any(|range| range.contains(address.to_canonical()))
     }
 }
@@ -122,7 +122,7 @@ impl ResponseHeaders {
     }
 
     /// Sets the configured headers on a response. They replace headers of the same name.
-    pub(super) fn apply(&self, status: StatusCode, headers: &mut HeaderMap) {
+    pub(in crate::api) fn apply(&self, status: StatusCode, headers: &mut HeaderMap) {
         for (filter, name, values) in &self.0 {
             let fits = match filter {
                 StatusFilter::All => true,
@@ -144,7 +144,7 @@ impl ResponseHeaders {
 ///
 /// # Errors
 /// [`ApiError::Invalid`] if the configuration rejects such requests, or the header is malformed.
-pub(super) fn client_ip(
+pub(in crate::api) fn client_ip(
     rules: &XForwardedFor,
     peer: Option<IpAddr>,
     headers: &HeaderMap,

@@ -5,11 +5,9 @@ use std::sync::Arc;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use keystead_limits::LogRateLimiter;
 
-use super::{
-    http::ClientInfo,
-    listener_rules::{ListenerRules, client_ip},
-};
+use super::rules::{ListenerRules, client_ip};
 use crate::{
+    api::vault::ClientInfo,
     core::Core,
     logical::{error::ApiError, request::Request},
     quota::rate_limit::{RateLimitDecision, rate_limit_error},
@@ -22,7 +20,7 @@ use crate::{
 ///
 /// # Errors
 /// [`ApiError::Forbidden`] for an address that is not on the list.
-pub(super) fn check_client_address<B>(
+pub(in crate::api) fn check_client_address<B>(
     core: &Core,
     rules: &ListenerRules,
     request: &http::Request<B>,
@@ -49,7 +47,10 @@ pub(super) fn check_client_address<B>(
 ///
 /// # Errors
 /// [`ApiError::RateLimited`].
-pub(super) fn check_rate_limit(decision: RateLimitDecision, request: &Request) -> Result<(), ApiError> {
+pub(in crate::api) fn check_rate_limit(
+    decision: RateLimitDecision,
+    request: &Request,
+) -> Result<(), ApiError> {
     match decision {
         RateLimitDecision::Limited { allowed: false, reset_s, .. } => Err(rate_limit_error(request, reset_s)),
         _ => Ok(()),
@@ -57,7 +58,7 @@ pub(super) fn check_rate_limit(decision: RateLimitDecision, request: &Request) -
 }
 
 /// Adds the headers `x-ratelimit-*` to a response if `sys/quotas/config` enables them.
-pub(super) fn add_rate_limit_headers(decision: RateLimitDecision, headers: &mut HeaderMap) {
+pub(in crate::api) fn add_rate_limit_headers(decision: RateLimitDecision, headers: &mut HeaderMap) {
     let RateLimitDecision::Limited { limit, remaining, reset_s, show_headers: true, .. } = decision else {
         return;
     };

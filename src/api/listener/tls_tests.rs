@@ -144,7 +144,7 @@ async fn the_client_certificate_is_part_of_the_request() {
     let handler: Handler = Arc::new(|request| {
         let client = request.extensions().get::<Arc<ClientInfo>>().cloned().unwrap();
         let length = client.certificates.as_ref().map_or(0, Vec::len);
-        Box::pin(async move { ::http::Response::new(Body::from(length.to_string())) })
+        Box::pin(async move { http::Response::new(Body::from(length.to_string())) })
     });
     tokio::spawn(async move {
         let (stream, peer) = accepted.accept().await.unwrap();

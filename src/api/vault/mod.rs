@@ -1,5 +1,10 @@
 //! Translates HTTP requests into [`Request`]s and [`Response`]s into HTTP responses.
 
+mod cors;
+mod envelope;
+pub(super) mod request_head;
+mod status;
+
 use std::{
     borrow::Cow,
     hint::black_box,
@@ -19,13 +24,14 @@ use http_body_util::BodyExt;
 use keystead_limits::{FairPermit, FairSemaphore};
 use serde_json::{Map, Value};
 
-use super::{
-    access_limits::{add_rate_limit_headers, check_client_address, check_rate_limit},
-    cors,
+use self::{
     envelope::render,
-    listener_rules::ListenerRules,
     request_head::{check_host, parse_head, text},
-    status, upload,
+};
+use super::listener::{
+    access_limits::{add_rate_limit_headers, check_client_address, check_rate_limit},
+    rules::ListenerRules,
+    upload,
 };
 use crate::{
     core::{
@@ -443,7 +449,12 @@ fn into_http(response: Response, namespace: Option<HeaderValue>, head: bool) -> 
 }
 
 #[cfg(test)]
-mod tests {
+mod bad_input_tests;
+#[cfg(test)]
+pub(super) mod tests;
+
+#[cfg(test)]
+mod memory_tests {
     use super::*;
     use crate::core::test_replica::{ROOT, TestNode, cluster, leader};
 

@@ -31,7 +31,8 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use super::{http::zeroizing_bytes, timeout_io::ActiveRequest};
+use super::timeout_io::ActiveRequest;
+use crate::api::vault::zeroizing_bytes;
 
 /// How long a client may read nothing of a response.
 const READ_TIMEOUT: Duration = Duration::from_secs(30);

@@ -8,8 +8,9 @@ use tokio::{
     sync::watch,
 };
 
-use super::{tests::Server, *};
+use super::*;
 use crate::{
+    api::vault::tests::Server,
     config::{AllowList, IpRange, KeyHolderRestrictions, ListenerMetrics, StatusHeaders, XForwardedFor},
     core::test_replica::{ROOT, leader},
 };

@@ -5,8 +5,8 @@ use tokio::{
     net::TcpStream,
 };
 
-use super::{ListenerRules, tests::Server};
 use crate::{
+    api::{ListenerRules, vault::tests::Server},
     config::{AllowList, IpRange, ProxyProtocol},
     core::test_replica::{ROOT, leader, logical},
 };

@@ -20,7 +20,7 @@ fn serve_body(
     let (client, server) = duplex(4 << 10);
     let (running, stop) = watch::channel(false);
     let handler: Handler = Arc::new(move |_request| {
-        let answer = ::http::Response::new(body());
+        let answer = http::Response::new(body());
         Box::pin(async move { answer })
     });
     let context = ConnectionContext { handler, timeouts: HttpTimeouts::default(), stop, address: None };
