@@ -1,12 +1,16 @@
-//! The HTTP side of a node.
+//! The HTTP side of a node: listeners, and the front ends that they serve.
 //!
-//! `listener` accepts connections and limits what their clients can use. `vault` translates the
-//! requests of the Vault API for [`Core`](crate::core::Core).
+//! - `listener` accepts connections, and limits what their clients can use. Start with [`serve`].
+//! - A [`FrontEnd`] is one HTTP API. It translates requests for [`Core`](crate::core::Core), and
+//!   renders the responses. [`VaultApi`] in `vault` is the front end for Vault's clients.
 
 mod listener;
 mod vault;
 
-pub use self::listener::{
-    ListenerRules, MAX_CONNECTIONS, ResponseHeaders, SNAPSHOT_ROOT_HEADER, ShutdownOutcome, Socket,
-    TlsSource, serve,
+pub use self::{
+    listener::{
+        FrontEnd, ListenerRules, MAX_CONNECTIONS, ResponseHeaders, ShutdownOutcome, Socket, TlsSource,
+        VaultRequest, serve,
+    },
+    vault::{SNAPSHOT_ROOT_HEADER, VaultApi},
 };

@@ -229,7 +229,7 @@ impl Server {
             loaded.extend(tls.clone());
             kept.push(keep);
             let tls = tls.as_ref().map(tls_source);
-            serving.spawn(api::serve(socket, tls, self.core.clone(), rules, stop_rx.clone()));
+            serving.spawn(api::serve(socket, tls, self.core.clone(), rules, api::VaultApi, stop_rx.clone()));
         }
         let certificates = Arc::new(parking_lot::Mutex::new(Certificates::new(loaded)));
         let watching =

@@ -1,9 +1,8 @@
-//! HTTP front end of the Vault API.
+//! A listener: accepts connections, and limits what their clients can use.
 //!
 //! [`serve`] accepts the connections of one listener: TCP or Unix socket, with or without TLS,
-//! HTTP/1.1 or HTTP/2. It translates each HTTP request into a
-//! [`Request`](crate::logical::request::Request), hands it to [`Core`], and renders the response as
-//! Vault does.
+//! HTTP/1.1 or HTTP/2. Each request passes the tower layers in `layers`, and then reaches the axum
+//! router of a [`FrontEnd`]. Read `front_end` and `layers` first.
 //!
 //! Guarantees for untrusted clients:
 //! - The number of connections and of unfinished TLS handshakes is limited, in total and per client
@@ -11,17 +10,17 @@
 //! - Memory for request bodies, waiting reads and unread responses is limited as well.
 //! - Only a client with a valid token may send a large body.
 //! - Slow and idle connections are closed after the configured `http_*_timeout`.
-//!
-//! The module uses axum's request and body types but not its router. The route table in `core` also
-//! says who may call a path and which node serves it.
 
-pub(super) mod access_limits;
+mod access_limits;
 mod drain_body;
+mod front_end;
+mod layers;
+mod memory;
 mod proxy_protocol;
-pub(super) mod rules;
+mod rules;
 mod send_buffer;
 mod timeout_io;
-pub(super) mod upload;
+mod upload;
 
 use std::{
     convert::Infallible,
@@ -33,15 +32,17 @@ use std::{
 };
 
 use self::{
+    access_limits::ClientInfo,
     drain_body::DrainedBody,
+    layers::{ListenerState, answer},
     send_buffer::SendBuffer,
     timeout_io::{ConnectionActivity, TimeoutIo},
 };
 pub use self::{
+    front_end::{FrontEnd, VaultRequest},
     rules::{ListenerRules, MAX_CONNECTIONS, ResponseHeaders},
-    upload::SNAPSHOT_ROOT_HEADER,
 };
-use super::vault::{ClientInfo, ListenerState, answer};
+pub(super) use self::{memory::zeroizing_bytes, upload::stream};
 use crate::{config::HttpTimeouts, core::Core};
 use axum::body::Body;
 use http::{HeaderValue, header};
@@ -121,9 +122,9 @@ enum Accepted {
     Unix(UnixStream),
 }
 
-/// Serves the API on a listening socket until `shutdown` becomes true.
+/// Serves the router of a front end on a listening socket until `shutdown` becomes true.
 ///
-/// Requests in flight are answered first.
+/// The layers of the listener wrap the router. At the end, requests in flight are answered first.
 ///
 /// # Errors
 /// [`io::Error`] if the socket cannot be registered with the runtime. Errors of a connection only
@@ -136,13 +137,14 @@ pub async fn serve(
     tls: Option<TlsSource>,
     core: Arc<Core>,
     rules: Arc<ListenerRules>,
+    front_end: impl FrontEnd,
     mut shutdown: watch::Receiver<bool>,
 ) -> io::Result<ShutdownOutcome> {
     let acceptor = Acceptor::new(socket)?;
     let timeouts = rules.timeouts;
     let limits = Arc::new(ConnectionLimits::new(Arc::clone(&rules)));
-    let state = ListenerState::new(core, rules);
-    let handler: Handler = Arc::new(move |request| Box::pin(answer(state.clone(), request)));
+    let state = ListenerState::new(core, rules, front_end);
+    let handler: Handler = Arc::new(move |request| Box::pin(answer(Arc::clone(&state), request)));
     let mut connections = JoinSet::new();
     let stop = shutdown.clone();
     let mut stopped = pin!(stopped(&mut shutdown));
@@ -470,6 +472,10 @@ where
     }
 }
 
+#[cfg(test)]
+mod front_end_tests;
+#[cfg(test)]
+mod memory_tests;
 #[cfg(test)]
 mod proxy_protocol_tests;
 #[cfg(test)]

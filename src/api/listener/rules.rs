@@ -10,7 +10,8 @@ use crate::{
         AllowList, DEFAULT_MAX_REQUEST_DURATION, DEFAULT_MAX_REQUEST_SIZE_BYTES, HttpTimeouts,
         KeyHolderRestrictions, ListenerMetrics, ProxyProtocol, StatusHeaders, XForwardedFor,
     },
-    logical::error::ApiError,
+    core::pipeline::context::RequestContext,
+    logical::{error::ApiError, request::Request},
 };
 
 /// Maximum number of connections of a listener. The limit for open files can reduce it.
@@ -45,9 +46,38 @@ pub struct ListenerRules {
 
 impl ListenerRules {
     /// Whether the address is a trusted proxy, which sends the requests of several clients.
-    pub(in crate::api) fn is_trusted_proxy(&self, address: IpAddr) -> bool {
+    pub(super) fn is_trusted_proxy(&self, address: IpAddr) -> bool {
         self.x_forwarded_for.authorized.iter().any(|range| range.contains(address.to_canonical()))
     }
+
+    /// Applies the rules for metrics and for key holders to a request.
+    ///
+    /// # Errors
+    /// This listener does not serve the path, or not without a token.
+    pub(super) fn restrict(&self, request: &Request, context: &mut RequestContext) -> Result<(), ApiError> {
+        match request.path.as_str() == "sys/metrics" {
+            true if self.metrics.disallowed => {
+                return Err(ApiError::Forbidden("metrics are disabled on this listener".to_owned()));
+            }
+            false if self.metrics.only => return Err(ApiError::NotFound),
+            _ => {}
+        }
+        context.unauthenticated_metrics = self.metrics.unauthenticated;
+        context.no_unseal_reset = self.key_holders.no_unseal_reset;
+        context.token_required = requires_token(self.key_holders, request.path.as_str());
+        if request.token.is_none() && context.token_required {
+            let text = "permission denied: on this listener, rekeying and generating a root token need a token in addition to the key shares";
+            return Err(ApiError::Forbidden(text.to_owned()));
+        }
+        Ok(())
+    }
+}
+
+/// Whether this listener requires a token for an operation that normally requires only key shares.
+fn requires_token(rules: KeyHolderRestrictions, path: &str) -> bool {
+    let below = |prefixes: &[&str]| prefixes.iter().any(|prefix| path.starts_with(prefix));
+    rules.no_rekey && below(&["sys/rekey/", "sys/rekey-recovery-key/", "sys/break-glass/"])
+        || rules.no_generate_root && below(&["sys/generate-root/"])
 }
 
 impl Default for ListenerRules {
@@ -122,7 +152,7 @@ impl ResponseHeaders {
     }
 
     /// Sets the configured headers on a response. They replace headers of the same name.
-    pub(in crate::api) fn apply(&self, status: StatusCode, headers: &mut HeaderMap) {
+    pub(super) fn apply(&self, status: StatusCode, headers: &mut HeaderMap) {
         for (filter, name, values) in &self.0 {
             let fits = match filter {
                 StatusFilter::All => true,
@@ -144,7 +174,7 @@ impl ResponseHeaders {
 ///
 /// # Errors
 /// [`ApiError::Invalid`] if the configuration rejects such requests, or the header is malformed.
-pub(in crate::api) fn client_ip(
+pub(super) fn client_ip(
     rules: &XForwardedFor,
     peer: Option<IpAddr>,
     headers: &HeaderMap,

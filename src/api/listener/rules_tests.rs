@@ -10,7 +10,7 @@ use tokio::{
 
 use super::*;
 use crate::{
-    api::vault::tests::Server,
+    api::{VaultApi, vault::tests::Server},
     config::{AllowList, IpRange, KeyHolderRestrictions, ListenerMetrics, StatusHeaders, XForwardedFor},
     core::test_replica::{ROOT, leader},
 };
@@ -215,8 +215,14 @@ async fn unix_sockets_serve_the_api() {
     let listener = std::os::unix::net::UnixListener::bind(&path).unwrap();
     let node = leader();
     let (stop, stopped) = watch::channel(false);
-    let task =
-        tokio::spawn(serve(Socket::Unix(listener), None, Arc::clone(&node.core), Arc::default(), stopped));
+    let task = tokio::spawn(serve(
+        Socket::Unix(listener),
+        None,
+        Arc::clone(&node.core),
+        Arc::default(),
+        VaultApi,
+        stopped,
+    ));
     let mut stream = UnixStream::connect(&path).await.unwrap();
     stream.write_all(b"GET /v1/sys/health HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n").await.unwrap();
     let mut answer = String::new();

@@ -31,8 +31,7 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use super::timeout_io::ActiveRequest;
-use crate::api::vault::zeroizing_bytes;
+use super::{memory::zeroizing_bytes, timeout_io::ActiveRequest};
 
 /// How long a client may read nothing of a response.
 const READ_TIMEOUT: Duration = Duration::from_secs(30);

@@ -15,7 +15,7 @@ use tokio::{
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
 use super::*;
-use crate::core::test_replica::leader;
+use crate::{api::VaultApi, core::test_replica::leader};
 
 /// A listener with a certificate from its own CA, and connections to it.
 struct TlsServer {
@@ -49,9 +49,15 @@ impl TlsServer {
         let node = leader();
         tokio::spawn(async move {
             let source: TlsSource = Arc::new(move || tls.server_config());
-            let served =
-                serve(Socket::Tcp(listener), Some(source), Arc::clone(&node.core), Arc::default(), stopped)
-                    .await;
+            let served = serve(
+                Socket::Tcp(listener),
+                Some(source),
+                Arc::clone(&node.core),
+                Arc::default(),
+                VaultApi,
+                stopped,
+            )
+            .await;
             drop(node);
             served
         });

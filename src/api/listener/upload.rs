@@ -11,29 +11,20 @@ use std::{
 use axum::body::Body;
 use bytes::Bytes;
 use futures_util::{Stream, stream};
-use http::{header, request::Parts};
+use http::request::Parts;
 use http_body_util::BodyExt as _;
-use serde_json::Value;
 use tokio::sync::mpsc;
 
-use super::{drain_body::drain, rules::ListenerRules};
+use super::{drain_body::drain, memory::content_length, rules::ListenerRules};
 use crate::{
-    api::vault::request_head::text,
     backup,
     core::{
         Core,
         pipeline::context::{RequestContext, Upload},
     },
-    logical::{
-        error::ApiError,
-        fields::parse_bool,
-        request::{Request, parse_query},
-    },
-    secret::SecretString,
+    logical::{error::ApiError, request::Request},
 };
 
-/// HTTP header with the root key that decrypts an uploaded snapshot, in Base64.
-pub const SNAPSHOT_ROOT_HEADER: &str = "x-keystead-snapshot-root";
 /// Maximum number of bytes to read of a refused body.
 const REFUSED_BYTES: usize = 512 << 20;
 /// The free disk space is checked each time after this number of bytes.
@@ -45,7 +36,7 @@ pub fn stream(chunks: mpsc::Receiver<io::Result<Bytes>>) -> impl Stream<Item = i
 }
 
 /// Writes the body of a snapshot upload to a file, if the client may restore snapshots, and adds
-/// the file and its options to `context`.
+/// the file to `context`.
 ///
 /// The content is checked at the same time.
 ///
@@ -71,11 +62,6 @@ pub async fn receive(
     // The leader cannot read the file, so a standby redirects the client instead of forwarding the
     // request.
     request.no_forward = true;
-    let query = parse_query(parts.uri.query().unwrap_or_default()).unwrap_or_default();
-    let revoke = query.get("revoke_tokens").and_then(Value::as_str);
-    context.revoke_tokens = revoke.and_then(parse_bool) == Some(true);
-    let root = text(&parts.headers, SNAPSHOT_ROOT_HEADER);
-    context.snapshot_root = root.map(|root| SecretString::new(root.to_owned()));
     Ok(())
 }
 
@@ -88,9 +74,7 @@ async fn receive_to_file(
     body: &mut Body,
 ) -> Result<Upload, ApiError> {
     let (upload, mut free_bytes) = core.authorize_upload(request, context).await?;
-    let announced =
-        parts.headers.get(header::CONTENT_LENGTH).and_then(|value| value.to_str().ok()?.parse().ok());
-    if announced.is_some_and(|bytes: u64| bytes > free_bytes) {
+    if content_length(parts) > free_bytes {
         return Err(no_room(free_bytes));
     }
     let file = create(upload.path()).map_err(|error| failed(&error))?;

@@ -1,7 +1,7 @@
 //! Cross-origin resource sharing (CORS): lets web pages of allowed origins call the API.
 
 use axum::body::Body;
-use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
+use http::{HeaderMap, HeaderValue, Method, StatusCode, header, request::Parts};
 
 use super::{envelope::render, status};
 use crate::{
@@ -29,21 +29,21 @@ impl AllowedOrigin {
 ///
 /// # Errors
 /// The response to a preflight request, or to a request from an origin that is not allowed.
-pub(super) fn check_origin<B>(
+pub(super) fn check_origin(
     core: &Core,
-    request: &http::Request<B>,
+    head: &Parts,
 ) -> Result<Option<AllowedOrigin>, Box<http::Response<Body>>> {
-    let Some(origin) = request.headers().get(header::ORIGIN) else { return Ok(None) };
+    let Some(origin) = head.headers.get(header::ORIGIN) else { return Ok(None) };
     let Some(config) = core.cors() else { return Ok(None) };
     if !origin.to_str().is_ok_and(|origin| config.allows(origin)) {
         let error = ApiError::Forbidden("origin not allowed".to_owned());
         return Err(Box::new(error_response(Err(error), StatusCode::FORBIDDEN)));
     }
     let origin = AllowedOrigin(origin.clone());
-    if request.method() != Method::OPTIONS {
+    if head.method != Method::OPTIONS {
         return Ok(Some(origin));
     }
-    let wanted = request.headers().get(header::ACCESS_CONTROL_REQUEST_METHOD);
+    let wanted = head.headers.get(header::ACCESS_CONTROL_REQUEST_METHOD);
     let known = wanted.is_some_and(|wanted| METHODS.split(',').any(|method| wanted == method));
     if !known {
         return Err(Box::new(error_response(

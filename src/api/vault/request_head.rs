@@ -1,15 +1,14 @@
 //! Parses the path, the query and the headers of an HTTP request.
 
-use std::{net::SocketAddr, sync::Arc};
-
-use http::{HeaderMap, Method, Version, header, request::Parts};
+use http::{HeaderMap, Method, header, request::Parts};
 use serde_json::{Map, Value};
 
-use super::ClientInfo;
 use crate::{
-    api::listener::rules::{ListenerRules, client_ip},
-    config::KeyHolderRestrictions,
-    core::pipeline::{canonical, context::RequestContext},
+    api::listener::{ListenerRules, VaultRequest},
+    core::{
+        pipeline::{canonical, context::RequestContext},
+        sys::cluster::snapshots::is_upload,
+    },
     logical::{
         error::ApiError,
         fields::parse_bool,
@@ -20,22 +19,21 @@ use crate::{
     secret::SecretString,
 };
 
-/// Refuses an HTTP/1.1 request that does not have exactly one `Host` header.
-///
-/// RFC 9112, section 3.2, requires this. A proxy could interpret such a request in another way.
-pub(super) fn check_host<B>(request: &http::Request<B>) -> Result<(), ApiError> {
-    match request.headers().get_all(header::HOST).iter().take(2).count() {
-        0 if request.version() == Version::HTTP_11 => Err(ApiError::invalid("missing required Host header")),
-        0 | 1 => Ok(()),
-        _ => Err(ApiError::invalid("too many Host headers")),
-    }
-}
+/// HTTP header with the root key that decrypts an uploaded snapshot, in Base64.
+pub const SNAPSHOT_ROOT_HEADER: &str = "x-keystead-snapshot-root";
+
+/// Health and metrics paths outside of `/v1/`, which orchestrators use by default, with the vault
+/// paths that they stand for.
+pub(super) const PROBES: [(&str, &str); 5] = [
+    ("/health", "sys/livez"),
+    ("/livez", "sys/livez"),
+    ("/ready", "sys/readyz"),
+    ("/readyz", "sys/readyz"),
+    ("/metrics", "sys/metrics"),
+];
 
 /// Parses everything except the body.
-pub(super) fn parse_head(
-    parts: &Parts,
-    rules: &ListenerRules,
-) -> Result<(Request, RequestContext), ApiError> {
+pub(super) fn parse_head(parts: &Parts, rules: &ListenerRules) -> Result<VaultRequest, ApiError> {
     let raw = parts.uri.path();
     let encoded = match raw.strip_prefix("/v1/") {
         Some(encoded) => encoded,
@@ -43,7 +41,7 @@ pub(super) fn parse_head(
         None if raw.contains("//") => {
             return Err(ApiError::invalid(RequestPathError::EmptySegment.to_string()));
         }
-        None => probe_path(raw).ok_or(ApiError::NotFound)?,
+        None => PROBES.iter().find(|(probe, _)| *probe == raw).ok_or(ApiError::NotFound)?.1,
     };
     let query = parts.uri.query().unwrap_or_default();
     let mut fields = parse_query(query)?;
@@ -56,16 +54,9 @@ pub(super) fn parse_head(
     let location = parts.uri.path_and_query().map_or(raw, |location| location.as_str());
     canonical::resolve(&mut path, operation, None);
     let mut request = Request::with_uri(operation, path, location.to_owned());
-    match request.path.as_str() == "sys/metrics" {
-        true if rules.metrics.disallowed => {
-            return Err(ApiError::Forbidden("metrics are disabled on this listener".to_owned()));
-        }
-        false if rules.metrics.only => return Err(ApiError::NotFound),
-        // `/metrics` is the default path of Prometheus.
-        true if raw == "/metrics" || accepts_open_metrics(&parts.headers) => {
-            fields.entry("format").or_insert_with(|| "prometheus".into());
-        }
-        _ => {}
+    // `/metrics` is the default path of Prometheus.
+    if request.path.as_str() == "sys/metrics" && (raw == "/metrics" || accepts_open_metrics(&parts.headers)) {
+        fields.entry("format").or_insert_with(|| "prometheus".into());
     }
     let headers = &parts.headers;
     if rules.require_request_header && text(headers, "x-vault-request") != Some("true") {
@@ -73,58 +64,24 @@ pub(super) fn parse_head(
     }
     request.token = token(headers);
     request.wrap_ttl_s = wrap_ttl(headers)?;
-    let context = RequestContext {
-        unauthenticated_metrics: rules.metrics.unauthenticated,
-        no_unseal_reset: rules.key_holders.no_unseal_reset,
-        token_required: requires_token(rules.key_holders, request.path.as_str()),
-        stale: accepts_stale(headers)?,
-        ..RequestContext::default()
-    };
-    if request.token.is_none() && context.token_required {
-        let text = "permission denied: on this listener, rekeying and generating a root token need a token in addition to the key shares";
-        return Err(ApiError::Forbidden(text.to_owned()));
-    }
     request.no_forward = headers.contains_key("x-vault-no-request-forwarding");
-    if let Some(client) = parts.extensions.get::<Arc<ClientInfo>>() {
-        let peer = client.address.map(|address| address.ip());
-        let found = client_ip(&rules.x_forwarded_for, peer, headers)?;
-        // The port is always the peer's, as in Vault.
-        request.client_address = match (found, client.address) {
-            (Some(ip), Some(address)) if ip != address.ip() => {
-                SocketAddr::new(ip, address.port()).to_string()
-            }
-            (Some(_), Some(_)) => client.address_text.clone(),
-            _ => "@".to_owned(),
-        };
-        request.client_certificates.clone_from(&client.certificates);
+    let mut context = RequestContext { stale: accepts_stale(headers)?, ..RequestContext::default() };
+    if is_upload(&request) {
+        let revoke = fields.get("revoke_tokens").and_then(Value::as_str);
+        context.revoke_tokens = revoke.and_then(parse_bool) == Some(true);
+        let root = text(headers, SNAPSHOT_ROOT_HEADER);
+        context.snapshot_root = root.map(|root| SecretString::new(root.to_owned()));
     }
     if matches!(operation, Operation::Delete) || !operation.writes() {
         request.data = fields;
     }
-    Ok((request, context))
-}
-
-/// Whether this listener requires a token for an operation that normally requires only key shares.
-fn requires_token(rules: KeyHolderRestrictions, path: &str) -> bool {
-    let below = |prefixes: &[&str]| prefixes.iter().any(|prefix| path.starts_with(prefix));
-    rules.no_rekey && below(&["sys/rekey/", "sys/rekey-recovery-key/", "sys/break-glass/"])
-        || rules.no_generate_root && below(&["sys/generate-root/"])
+    Ok(VaultRequest { request, context })
 }
 
 /// Whether the client is Prometheus, as Vault recognizes it.
 fn accepts_open_metrics(headers: &HeaderMap) -> bool {
     let formats = ["application/openmetrics-text", "prometheus/telemetry"];
     text(headers, "accept").is_some_and(|accept| formats.iter().any(|format| accept.starts_with(format)))
-}
-
-/// Health and metrics paths outside of `/v1/`, which orchestrators use by default.
-fn probe_path(path: &str) -> Option<&'static str> {
-    Some(match path {
-        "/health" | "/livez" => "sys/livez",
-        "/ready" | "/readyz" => "sys/readyz",
-        "/metrics" => "sys/metrics",
-        _ => return None,
-    })
 }
 
 fn operation(method: &Method, query: &mut Map<String, Value>) -> Result<Operation, ApiError> {
@@ -152,7 +109,7 @@ fn operation(method: &Method, query: &mut Map<String, Value>) -> Result<Operatio
 }
 
 /// Returns a header, if it is text.
-pub(in crate::api) fn text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
+pub(super) fn text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     headers.get(name).and_then(|value| value.to_str().ok())
 }
 

@@ -13,6 +13,7 @@ use tokio::{
     task::JoinHandle,
 };
 
+use super::VaultApi;
 use crate::{
     api::listener::*,
     core::test_replica::{ROOT, TestNode, cluster, leader},
@@ -41,11 +42,27 @@ impl Server {
 
     /// Serves the API of a node on a free port, with these rules for the listener.
     pub fn with_rules(node: TestNode, tls: Option<TlsSource>, rules: ListenerRules) -> Self {
+        Self::with_front_end(node, tls, rules, VaultApi)
+    }
+
+    /// Serves a front end for a node on a free port.
+    pub fn with_front_end(
+        node: TestNode,
+        tls: Option<TlsSource>,
+        rules: ListenerRules,
+        front_end: impl FrontEnd,
+    ) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         let (stop, stopped) = watch::channel(false);
-        let task =
-            tokio::spawn(serve(Socket::Tcp(listener), tls, Arc::clone(&node.core), rules.into(), stopped));
+        let task = tokio::spawn(serve(
+            Socket::Tcp(listener),
+            tls,
+            Arc::clone(&node.core),
+            rules.into(),
+            front_end,
+            stopped,
+        ));
         Self { address, node, stop, task }
     }
 
@@ -199,6 +216,25 @@ async fn unsupported_methods_are_refused_as_in_vault() {
         let head = server.call("HEAD", target, "").await;
         assert_eq!((head.status, head.body.as_str()), (200, ""), "{target}");
         assert!(head.head.contains("content-length: "), "{}", head.head);
+    }
+}
+
+#[tokio::test]
+async fn the_router_adds_no_headers() {
+    let server = Server::start(leader(), None);
+    for (method, target, status) in [
+        ("HEAD", "/v1/sys/health?activecode=204", 204),
+        ("DELETE", "/v1/secret/data/a", 204),
+        ("OPTIONS", "/v1/sys/health", 405),
+        ("POST", "/health", 405),
+        ("OPTIONS", "*", 404),
+        ("HEAD", "/v1", 404),
+    ] {
+        let answer = server.call(method, target, "").await;
+        assert_eq!(answer.status, status, "{method} {target}");
+        assert!(!answer.head.contains("allow:"), "{}", answer.head);
+        assert_eq!(answer.head.contains("content-length: 14"), status != 204, "{}", answer.head);
+        assert_eq!(answer.head.contains("content-length"), status != 204, "{}", answer.head);
     }
 }
 

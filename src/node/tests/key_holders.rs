@@ -47,8 +47,14 @@ async fn reset(core: &Arc<Core>, no_unseal_reset: bool, nonce: &str) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     let (stop, stopped) = watch::channel(false);
-    let serving =
-        tokio::spawn(api::serve(Socket::Tcp(listener), None, core.clone(), Arc::new(rules), stopped));
+    let serving = tokio::spawn(api::serve(
+        Socket::Tcp(listener),
+        None,
+        core.clone(),
+        Arc::new(rules),
+        api::VaultApi,
+        stopped,
+    ));
     let body = format!(r#"{{"reset":true,"nonce":"{nonce}"}}"#);
     let head = format!(
         "PUT /v1/sys/unseal HTTP/1.1\r\nHost: x\r\nConnection: close\r\nContent-Length: {}\r\n\r\n",
