@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use chrono::{DateTime, SecondsFormat, Utc};
 use serde_json::Value;
 
 /// Formats milliseconds since the Unix epoch as an RFC 3339 time in UTC.
@@ -9,86 +10,24 @@ use serde_json::Value;
 /// The fraction always has nine digits, as nearly all times of Vault. Scripts cut it at fixed
 /// positions, or parse it with a format such as `%H:%M:%S.%fZ`.
 pub fn rfc3339(ms: u64) -> String {
-    let (days, rest_ms) = (ms / 86_400_000, ms % 86_400_000);
-    let (year, month, day) = civil_from_days(days);
-    let seconds = rest_ms / 1_000;
-    let (hour, minute, second) = (seconds / 3_600, seconds / 60 % 60, seconds % 60);
-    let mut text = String::with_capacity(30);
-    if year > 9_999 {
-        text.push_str(&(year / 10_000).to_string());
+    let time = i64::try_from(ms).ok().and_then(DateTime::from_timestamp_millis);
+    let mut text = time.unwrap_or(DateTime::<Utc>::MAX_UTC).to_rfc3339_opts(SecondsFormat::Nanos, true);
+    // Go writes a year with more than four digits without a sign.
+    if text.starts_with('+') {
+        text.remove(0);
     }
-    for (number, after) in
-        [(year / 100, ""), (year, "-"), (month, "-"), (day, "T"), (hour, ":"), (minute, ":"), (second, ".")]
-    {
-        push_two(&mut text, number);
-        text.push_str(after);
-    }
-    let fraction = rest_ms % 1_000;
-    push_two(&mut text, fraction / 10);
-    push_two(&mut text, fraction * 10);
-    text.push_str("00000Z");
     text
-}
-
-/// Appends the last two decimal digits of a number.
-fn push_two(text: &mut String, number: u64) {
-    text.extend([number / 10 % 10, number % 10].map(|digit| char::from(b'0' + digit as u8)));
 }
 
 /// Parses an RFC 3339 time into milliseconds since the Unix epoch.
 ///
 /// It can have any fraction and time zone.
 pub fn parse_rfc3339(text: &str) -> Option<u64> {
-    let (date, time) = text.split_once(['T', 't', ' '])?;
-    let digits = |text: &str, length: usize| {
-        (text.len() == length && text.bytes().all(|byte| byte.is_ascii_digit()))
-            .then(|| text.parse::<i64>().ok())?
-    };
-    let mut date = date.splitn(3, '-');
-    let (year, month, day) = (digits(date.next()?, 4)?, digits(date.next()?, 2)?, digits(date.next()?, 2)?);
-    let zone = time.find(['Z', 'z', '+', '-'])?;
-    let (clock, zone) = time.split_at(zone);
-    let (clock, fraction) = clock.split_once('.').unwrap_or((clock, "0"));
-    let mut clock = clock.splitn(3, ':');
-    let (hour, minute, second) =
-        (digits(clock.next()?, 2)?, digits(clock.next()?, 2)?, digits(clock.next()?, 2)?);
-    let fraction_ms = digits(&format!("{:0<3.3}", fraction), 3)?;
-    let offset_minutes = match zone {
-        "Z" | "z" => 0,
-        zone => {
-            let (hours, minutes) = zone[1..].split_once(':')?;
-            let minutes = digits(hours, 2)? * 60 + digits(minutes, 2)?;
-            if zone.starts_with('-') { -minutes } else { minutes }
-        }
-    };
-    if !(1..=12).contains(&month) || !(1..=31).contains(&day) || hour > 23 || minute > 59 || second > 60 {
-        return None;
-    }
-    // For this calculation, years start in March, so that a leap day is the last day of a year
-    // (Hinnant, see below).
-    let (year, month) = if month > 2 { (year, month - 3) } else { (year - 1, month + 9) };
-    let day_of_year = (153 * month + 2) / 5 + day - 1;
-    let days = 365 * year + year / 4 - year / 100 + year / 400 + day_of_year - 719_468;
-    let seconds = days * 86_400 + hour * 3_600 + (minute - offset_minutes) * 60 + second;
-    u64::try_from(seconds * 1_000 + fraction_ms).ok()
+    u64::try_from(DateTime::parse_from_rfc3339(text).ok()?.timestamp_millis()).ok()
 }
 
 /// Go's zero time, which Vault returns when a time is not set.
 pub const ZERO_TIME: &str = "0001-01-01T00:00:00Z";
-
-/// Converts days since 1970-01-01 to year, month and day (Hinnant, "chrono-compatible low-level
-/// date algorithms").
-fn civil_from_days(days: u64) -> (u64, u64, u64) {
-    let shifted = days + 719_468;
-    let era = shifted / 146_097;
-    let day_of_era = shifted % 146_097;
-    let year_of_era = (day_of_era - day_of_era / 1_460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
-    let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-    let month_index = (5 * day_of_year + 2) / 153;
-    let day = day_of_year - (153 * month_index + 2) / 5 + 1;
-    let month = if month_index < 10 { month_index + 3 } else { month_index - 9 };
-    (era * 400 + year_of_era + u64::from(month <= 2), month, day)
-}
 
 /// Parses a JSON duration into seconds: an integer, or a string such as `90` or `1h30m`.
 ///
@@ -216,6 +155,15 @@ mod tests {
         ] {
             assert_eq!(parse_rfc3339(text), ms, "{text}");
         }
+    }
+
+    #[test]
+    fn impossible_dates_are_refused() {
+        for date in ["2024-02-30", "2024-02-31", "2023-02-29", "2100-02-29", "2024-04-31"] {
+            assert_eq!(parse_rfc3339(&format!("{date}T00:00:00Z")), None, "{date}");
+        }
+        assert_eq!(parse_rfc3339("2024-02-29 00:00:00z"), Some(1_709_164_800_000));
+        assert_eq!(parse_rfc3339("2016-12-31T23:59:60Z"), Some(1_483_228_800_000), "a leap second");
     }
 
     #[test]
