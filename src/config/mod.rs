@@ -59,7 +59,7 @@ pub use service_registration::PodConfig;
 pub use storage::{ClientKeyPem, RaftStorageConfig, RetryJoin, StorageConfig};
 pub use telemetry::TelemetryConfig;
 pub use user_lockout::{LockoutConfig, UserLockouts};
-pub use value::parse_duration;
+pub use value::{parse_duration, parse_duration_ns};
 
 /// Loads configuration files and directories as one configuration.
 ///

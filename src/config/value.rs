@@ -31,21 +31,21 @@ pub(super) fn unsigned(text: &str) -> Result<u64, String> {
 ///
 /// As in Vault, `d` is 24 hours.
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
-    let error = || "must be a duration such as \"30s\", \"1h30m\", or a number of seconds".to_owned();
-    if text.is_empty() {
-        return Ok(Duration::ZERO);
-    }
-    if text.bytes().all(|byte| byte.is_ascii_digit()) {
-        return text.parse().map(Duration::from_secs).map_err(|_| error());
-    }
-    let mut total = Duration::ZERO;
-    let mut rest = text;
+    let duration = match !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit()) {
+        true => text.parse().ok().map(Duration::from_secs),
+        false => parse_duration_ns(text).and_then(|ns| ns.try_into().ok()).map(Duration::from_nanos),
+    };
+    duration.ok_or_else(|| "must be a duration such as \"30s\", \"1h30m\", or a number of seconds".to_owned())
+}
+
+/// Parses a Go duration without a sign, such as `1h30m`, into nanoseconds. An empty text is 0.
+pub fn parse_duration_ns(text: &str) -> Option<u128> {
+    let is_numeric = |c: char| c.is_ascii_digit() || c == '.';
+    let (mut total, mut rest) = (0_u128, text);
     while !rest.is_empty() {
-        let unit_at = rest.find(|c: char| !c.is_ascii_digit() && c != '.').ok_or_else(error)?;
-        let (number, tail) = rest.split_at(unit_at);
-        let unit_end = tail.find(|c: char| c.is_ascii_digit() || c == '.').unwrap_or(tail.len());
-        let (unit, tail) = tail.split_at(unit_end);
-        let unit_ns: u64 = match unit {
+        let (number, tail) = rest.split_at(rest.find(|c| !is_numeric(c))?);
+        let (unit, tail) = tail.split_at(tail.find(is_numeric).unwrap_or(tail.len()));
+        let unit_ns = match unit {
             "ns" => 1,
             "us" | "µs" | "μs" => 1_000,
             "ms" => 1_000_000,
@@ -53,28 +53,24 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
             "m" => 60 * 1_000_000_000,
             "h" => 3_600 * 1_000_000_000,
             "d" => 86_400 * 1_000_000_000,
-            _ => return Err(error()),
+            _ => return None,
         };
-        let part = scaled(number, unit_ns).ok_or_else(error)?;
-        total = total.checked_add(part).ok_or_else(error)?;
+        total = total.checked_add(scaled(number, unit_ns)?)?;
         rest = tail;
     }
-    Ok(total)
+    Some(total)
 }
 
-/// Multiplies a decimal number by a unit in nanoseconds.
-fn scaled(number: &str, unit_ns: u64) -> Option<Duration> {
+/// Multiplies a number of digits and dots by a unit in nanoseconds. Only 18 decimals count.
+fn scaled(number: &str, unit_ns: u128) -> Option<u128> {
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
-    let digits = |text: &str| text.len() <= 18 && text.bytes().all(|byte| byte.is_ascii_digit());
-    if (whole.is_empty() && fraction.is_empty()) || !digits(whole) || !digits(fraction) {
+    if fraction.contains('.') {
         return None;
     }
-    let integer: u64 = if whole.is_empty() { 0 } else { whole.parse().ok()? };
-    let decimals: u64 = if fraction.is_empty() { 0 } else { fraction.parse().ok()? };
+    let fraction = &fraction[..fraction.len().min(18)];
+    let digits: u128 = [whole, fraction].concat().parse().ok()?;
     let divisor = 10_u128.pow(u32::try_from(fraction.len()).ok()?);
-    let nanoseconds =
-        u128::from(integer) * u128::from(unit_ns) + u128::from(decimals) * u128::from(unit_ns) / divisor;
-    u64::try_from(nanoseconds).ok().map(Duration::from_nanos)
+    (digits / divisor).checked_mul(unit_ns)?.checked_add(digits % divisor * unit_ns / divisor)
 }
 
 #[cfg(test)]

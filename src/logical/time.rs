@@ -5,6 +5,8 @@ use std::time::Duration;
 use chrono::{DateTime, SecondsFormat, Utc};
 use serde_json::Value;
 
+use crate::config::parse_duration_ns;
+
 /// Formats milliseconds since the Unix epoch as an RFC 3339 time in UTC.
 ///
 /// The fraction always has nine digits, as nearly all times of Vault. Scripts cut it at fixed
@@ -41,43 +43,15 @@ pub fn parse_duration_s(value: &Value) -> Option<i64> {
 }
 
 fn parse_duration_text_s(text: &str) -> Option<i64> {
-    if text.is_empty() {
-        return Some(0);
-    }
+    const MAX_S: i64 = 9_000_000_000_000_000;
     if let Ok(seconds) = text.parse::<i64>() {
         return Some(seconds);
     }
-    let (negative, mut rest) = match text.strip_prefix('-') {
-        Some(rest) => (true, rest),
-        None => (false, text.strip_prefix('+').unwrap_or(text)),
-    };
-    let mut total = 0f64;
-    while !rest.is_empty() {
-        let digits = rest.find(|c: char| !c.is_ascii_digit() && c != '.').filter(|at| *at > 0)?;
-        let amount: f64 = rest[..digits].parse().ok()?;
-        let unit_end = rest[digits..]
-            .find(|c: char| c.is_ascii_digit() || c == '.')
-            .map_or(rest.len(), |at| digits + at);
-        let seconds = match &rest[digits..unit_end] {
-            "ns" => 1e-9,
-            "us" | "µs" => 1e-6,
-            "ms" => 1e-3,
-            "s" => 1.0,
-            "m" => 60.0,
-            "h" => 3_600.0,
-            "d" => 86_400.0,
-            _ => return None,
-        };
-        total += amount * seconds;
-        rest = &rest[unit_end..];
-    }
-    if !total.is_finite() || total > 9e15 {
-        return None;
-    }
+    let amount = text.strip_prefix(['-', '+']).unwrap_or(text);
+    let seconds = i64::try_from(parse_duration_ns(amount)? / 1_000_000_000).ok().filter(|s| *s <= MAX_S)?;
     // Zero often means "no limit", so a shorter duration becomes one second.
-    #[expect(clippy::cast_possible_truncation, reason = "bounded just above")]
-    let whole = if total > 0.0 { total.max(1.0) as i64 } else { 0 };
-    Some(if negative { -whole } else { whole })
+    let seconds = seconds.max(amount.contains(|c| matches!(c, '1'..='9')).into());
+    Some(if text.starts_with('-') { -seconds } else { seconds })
 }
 
 /// Formats seconds like Go's `Duration.String`: 90 is `1m30s`, 3600 is `1h0m0s`.
@@ -179,6 +153,9 @@ mod tests {
             (Value::from("-1s"), Some(-1)),
             (Value::from("1.5m"), Some(90)),
             (Value::from("500ms"), Some(1)),
+            (Value::from("0.1ns"), Some(1)),
+            (Value::from("300000000h"), Some(1_080_000_000_000)),
+            (Value::from("0.50000000000000000000h"), Some(1_800)),
             (Value::from("0ms"), Some(0)),
             (Value::from("xyz"), None),
             (Value::from("5x"), None),
