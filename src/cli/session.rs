@@ -19,7 +19,7 @@ use super::secret::Secret;
 use super::settings::ConnectionSettings;
 use super::token_helper::TokenHelper;
 use super::{Invocation, RequestMode};
-use crate::client::{Address, Client, ClientConfig, HttpResponse, Scheme, Token, escape_path};
+use crate::client::{Address, Client, ClientConfig, HttpResponse, Scheme, Token, escape_path, escape_query};
 
 /// Address of the server if neither `-address` nor `VAULT_ADDR` is set.
 const DEFAULT_ADDRESS: &str = "https://127.0.0.1:8200";
@@ -462,19 +462,6 @@ fn target(path: &str, query: &[(&str, &str)]) -> String {
         target.push_str(&format!("{}={}", escape_query(name), escape_query(value)));
     }
     target
-}
-
-fn escape_query(text: &str) -> String {
-    let mut escaped = String::with_capacity(text.len());
-    for byte in text.bytes() {
-        match byte {
-            b'-' | b'_' | b'.' | b'~' => escaped.push(byte as char),
-            b' ' => escaped.push('+'),
-            _ if byte.is_ascii_alphanumeric() => escaped.push(byte as char),
-            _ => escaped.push_str(&format!("%{byte:02X}")),
-        }
-    }
-    escaped
 }
 
 #[cfg(test)]

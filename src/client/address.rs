@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+
 /// The scheme of a server's URL: `http` or `https`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Scheme {
@@ -162,15 +164,22 @@ pub(super) fn split_port(authority: &str) -> Option<(&str, Option<u16>)> {
 ///
 /// A `%` is encoded too, because the path is not encoded yet.
 pub fn escape_path(path: &str) -> String {
-    let mut escaped = String::with_capacity(path.len());
-    for byte in path.bytes() {
-        if byte.is_ascii_alphanumeric() || b"-_.~$&+,/:;=@".contains(&byte) {
-            escaped.push(byte as char);
-        } else {
-            escaped.push_str(&format!("%{byte:02X}"));
-        }
+    const ESCAPED: &AsciiSet = &all_except(b"-_.~$&+,/:;=@");
+    utf8_percent_encode(path, ESCAPED).to_string()
+}
+
+/// Percent-encodes a name or a value of a query like Go's `url.QueryEscape`.
+pub fn escape_query(text: &str) -> String {
+    const ESCAPED: &AsciiSet = &all_except(b"-_.~");
+    utf8_percent_encode(text, ESCAPED).to_string().replace("%20", "+")
+}
+
+/// Returns the set of all ASCII characters except letters, digits and `kept`.
+const fn all_except(kept: &[u8]) -> AsciiSet {
+    match kept {
+        [] => NON_ALPHANUMERIC.union(AsciiSet::EMPTY),
+        [first, rest @ ..] => all_except(rest).remove(*first),
     }
-    escaped
 }
 
 #[cfg(test)]

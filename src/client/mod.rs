@@ -20,7 +20,7 @@ mod error;
 mod proxy;
 mod requests;
 
-pub use address::{Address, AddressError, Scheme, escape_path};
+pub use address::{Address, AddressError, Scheme, escape_path, escape_query};
 pub use config::{ClientConfig, Token};
 pub use error::{Cause, ClientError, Failure};
 pub use proxy::ProxySettings;

@@ -5,6 +5,8 @@
 //! control characters, and invalid UTF-8. Clients do not need them, and each of them has been used
 //! to bypass a policy in some product.
 
+use percent_encoding::percent_decode_str;
+
 /// Maximum length of a decoded path in bytes.
 pub const MAX_PATH_BYTES: usize = 8_192;
 /// Maximum number of segments in a path.
@@ -59,7 +61,7 @@ impl std::fmt::Debug for RequestPath {
 impl RequestPath {
     /// Decodes and checks the part of a URL after `/v1/`.
     pub fn from_encoded(encoded: &str) -> Result<Self, RequestPathError> {
-        Self::from_decoded(percent_decode(encoded.as_bytes())?)
+        Self::from_decoded(percent_decode(encoded)?)
     }
 
     /// Checks a path that is already decoded.
@@ -138,28 +140,19 @@ pub fn segments(path: &str) -> impl Iterator<Item = &str> {
 }
 
 /// Decodes `%XX`. A `+` is a space only in forms, not in paths.
-fn percent_decode(encoded: &[u8]) -> Result<String, RequestPathError> {
+fn percent_decode(encoded: &str) -> Result<String, RequestPathError> {
     if encoded.len() > 3 * MAX_PATH_BYTES {
         return Err(RequestPathError::TooLong);
     }
-    let mut out = Vec::with_capacity(encoded.len());
-    let mut bytes = encoded.iter().copied();
-    while let Some(byte) = bytes.next() {
-        if byte != b'%' {
-            out.push(byte);
-            continue;
-        }
-        let mut digit = || {
-            bytes
-                .next()
-                .and_then(|byte| char::from(byte).to_digit(16))
-                .and_then(|digit| u8::try_from(digit).ok())
-                .ok_or(RequestPathError::InvalidEncoding)
-        };
-        let high = digit()?;
-        out.push(high << 4 | digit()?);
+    if !has_valid_escapes(encoded) {
+        return Err(RequestPathError::InvalidEncoding);
     }
-    String::from_utf8(out).map_err(|_| RequestPathError::InvalidUtf8)
+    Ok(percent_decode_str(encoded).decode_utf8().map_err(|_| RequestPathError::InvalidUtf8)?.into_owned())
+}
+
+/// Whether two hexadecimal digits follow each `%`. The decoder would keep any other `%` as it is.
+pub(super) fn has_valid_escapes(encoded: &str) -> bool {
+    encoded.split('%').skip(1).all(|rest| rest.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2)
 }
 
 #[cfg(test)]

@@ -2,13 +2,14 @@
 
 use bincode::{Decode, Encode};
 use keystead_storage::RequestId;
+use percent_encoding::percent_decode_str;
 use serde_json::{Map, Value};
 
 use super::{
     codec,
     error::ApiError,
     json::{self, JsonError},
-    path::RequestPath,
+    path::{RequestPath, has_valid_escapes},
     response::{map_to_text, text_to_map},
 };
 use crate::secret::{SecretString, random_array};
@@ -299,21 +300,11 @@ fn pairs(text: &str) -> Option<Vec<(String, String)>> {
     Some(pairs)
 }
 
+/// Decodes `%XX` and `+` into a single buffer, which leaves no copy of a secret in freed memory.
 fn form_decode(text: &str) -> Option<String> {
     let mut out = Vec::with_capacity(text.len());
-    let mut bytes = text.bytes();
-    while let Some(byte) = bytes.next() {
-        out.push(match byte {
-            b'+' => b' ',
-            b'%' => {
-                let high = char::from(bytes.next()?).to_digit(16)?;
-                let low = char::from(bytes.next()?).to_digit(16)?;
-                u8::try_from(high << 4 | low).ok()?
-            }
-            _ => byte,
-        });
-    }
-    String::from_utf8(out).ok()
+    out.extend(text.split('+').flat_map(|word| b" ".iter().copied().chain(percent_decode_str(word))).skip(1));
+    String::from_utf8(out).ok().filter(|_| has_valid_escapes(text))
 }
 
 #[cfg(test)]

@@ -5,9 +5,9 @@
 //! percent-encoded>`. The other names in the certificate are informative.
 
 use std::fmt;
-use std::fmt::Write as _;
 use std::str::FromStr;
 
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use rustls::CommonState;
 use sha2::{Digest, Sha256};
 use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
@@ -62,15 +62,9 @@ pub struct PeerName {
 impl PeerName {
     /// Returns the `keystead://` URI that represents the node in its certificate.
     pub fn to_uri(&self) -> String {
-        let mut uri = format!("{SCHEME}{}/{:016x}/", self.cluster_id, self.raft_id);
-        for byte in self.node_id.bytes() {
-            if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
-                uri.push(char::from(byte));
-            } else {
-                write!(uri, "%{byte:02X}").expect("writing to a string cannot fail");
-            }
-        }
-        uri
+        const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+        let node_id = utf8_percent_encode(&self.node_id, ESCAPED);
+        format!("{SCHEME}{}/{:016x}/{node_id}", self.cluster_id, self.raft_id)
     }
 
     /// Parses the `keystead://` URI that represents a node in its certificate.
@@ -86,7 +80,10 @@ impl PeerName {
         let name = PeerName {
             cluster_id: cluster.parse()?,
             raft_id: u64::from_str_radix(raft_id, 16).map_err(|_| refused("has no Raft id"))?,
-            node_id: percent_decode(node).ok_or_else(|| refused("has a malformed node id"))?,
+            node_id: percent_decode_str(node)
+                .decode_utf8()
+                .map_err(|_| refused("has a malformed node id"))?
+                .into_owned(),
         };
         name.check()?;
         if name.to_uri() != uri {
@@ -190,21 +187,6 @@ pub(crate) fn ca_cluster_id(certificate: &X509Certificate<'_>) -> Result<Cluster
 
 fn is_lower_hex(text: &str) -> bool {
     text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
-}
-
-fn percent_decode(text: &str) -> Option<String> {
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut rest = text.bytes();
-    while let Some(byte) = rest.next() {
-        if byte == b'%' {
-            let high = char::from(rest.next()?).to_digit(16)?;
-            let low = char::from(rest.next()?).to_digit(16)?;
-            bytes.push(u8::try_from(high * 16 + low).ok()?);
-        } else {
-            bytes.push(byte);
-        }
-    }
-    String::from_utf8(bytes).ok()
 }
 
 #[cfg(test)]

@@ -257,18 +257,17 @@ impl Core {
             let joint = if request.uri.contains('?') { '&' } else { '?' };
             request.uri.push(joint);
             request.uri.push_str("node=");
-            request.uri.extend(node_id.bytes().map(in_query));
+            request.uri.extend(in_query(&node_id));
             request.data.insert("node".to_owned(), node_id.into());
         }
     }
 }
 
-/// Percent-encodes a byte of a node id for a query.
-fn in_query(byte: u8) -> String {
-    match byte {
-        b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'.' | b'_' => char::from(byte).to_string(),
-        _ => format!("%{byte:02X}"),
-    }
+/// Percent-encodes a node id for a query.
+fn in_query(node_id: &str) -> percent_encoding::PercentEncode<'_> {
+    use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+    const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_');
+    utf8_percent_encode(node_id, ESCAPED)
 }
 
 /// The fields of a change of autopilot's configuration. Fields without a value stay as they are.
@@ -428,6 +427,6 @@ mod tests {
 
     #[test]
     fn node_ids_are_encoded_for_queries() {
-        assert_eq!("n-1.a_B/ü".bytes().map(in_query).collect::<String>(), "n-1.a_B%2F%C3%BC");
+        assert_eq!(in_query("n-1.a_B/ü").to_string(), "n-1.a_B%2F%C3%BC");
     }
 }
