@@ -1,7 +1,8 @@
 //! Parses the address of a server.
 
-use std::fmt;
+use std::{fmt, net::Ipv6Addr};
 
+use http::uri::Authority;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
 /// The scheme of a server's URL: `http` or `https`.
@@ -36,9 +37,7 @@ impl Scheme {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Address {
     scheme: Scheme,
-    host: String,
-    port: u16,
-    port_was_written: bool,
+    authority: Authority,
     base_path: String,
 }
 
@@ -80,19 +79,8 @@ impl Address {
         if authority.contains('@') {
             return Err(AddressError::UserInfo);
         }
-        let (host, port) = split_port(authority).ok_or_else(|| AddressError::Port(text.to_owned()))?;
-        let well_formed =
-            !host.is_empty() && host.bytes().all(|b| b.is_ascii_graphic() && !b"\"<>\\^`{|}".contains(&b));
-        if !well_formed {
-            return Err(AddressError::Host(text.to_owned()));
-        }
-        Ok(Address {
-            scheme,
-            host: host.to_owned(),
-            port: port.unwrap_or(scheme.default_port()),
-            port_was_written: port.is_some(),
-            base_path: escape_path(path.trim_end_matches('/')),
-        })
+        let authority = parse_authority(authority).map_err(|error| error(text.to_owned()))?;
+        Ok(Address { scheme, authority, base_path: escape_path(path.trim_end_matches('/')) })
     }
 
     /// Returns the scheme of the URL.
@@ -102,12 +90,12 @@ impl Address {
 
     /// Returns the host name or IP address. An IPv6 address has no brackets.
     pub fn host(&self) -> &str {
-        &self.host
+        self.authority.host().trim_matches(['[', ']'])
     }
 
     /// Returns the TCP port, by default that of the scheme.
     pub fn port(&self) -> u16 {
-        self.port
+        self.authority.port_u16().unwrap_or(self.scheme.default_port())
     }
 
     /// Returns the path before the path of every request.
@@ -119,16 +107,12 @@ impl Address {
 
     /// Returns `host[:port]` as it was written in the URL.
     pub fn authority(&self) -> String {
-        if self.port_was_written { self.host_and_port() } else { self.bracketed_host() }
+        if self.authority.port().is_some() { self.host_and_port() } else { self.authority.host().to_owned() }
     }
 
     /// Returns `host:port`, always with the port.
     pub fn host_and_port(&self) -> String {
-        format!("{}:{}", self.bracketed_host(), self.port)
-    }
-
-    fn bracketed_host(&self) -> String {
-        if self.host.contains(':') { format!("[{}]", self.host) } else { self.host.clone() }
+        format!("{}:{}", self.authority.host(), self.port())
     }
 }
 
@@ -138,23 +122,23 @@ impl fmt::Display for Address {
     }
 }
 
-/// Splits `host[:port]`. Returns `None` if the port is invalid.
-pub(super) fn split_port(authority: &str) -> Option<(&str, Option<u16>)> {
-    let (host, port) = if let Some(rest) = authority.strip_prefix('[') {
-        let (host, after) = rest.split_once(']')?;
-        match after {
-            "" => (host, ""),
-            _ => (host, after.strip_prefix(':')?),
-        }
-    } else {
-        match authority.rsplit_once(':') {
-            Some((host, port)) => (host, port),
-            None => (authority, ""),
-        }
+/// Parses `host[:port]`. An IPv6 address before a port may lack its brackets.
+///
+/// # Errors
+/// The variant of [`AddressError`] for the invalid part.
+pub(super) fn parse_authority(text: &str) -> Result<Authority, fn(String) -> AddressError> {
+    let parsed = match text.rsplit_once(':') {
+        Some((ip, port)) if ip.parse::<Ipv6Addr>().is_ok() => Authority::try_from(format!("[{ip}]:{port}")),
+        _ => Authority::try_from(text),
     };
-    match port {
-        "" => Some((host, None)),
-        _ => port.parse().ok().map(|port| (host, Some(port))),
+    let Some(authority) = parsed.ok().filter(|parsed| !matches!(parsed.host(), "" | "[]")) else {
+        return Err(AddressError::Host);
+    };
+    // `Authority` accepts any text after the host.
+    match authority.as_str().strip_prefix(authority.host()) {
+        Some("" | ":") => Ok(authority),
+        Some(port) if port.starts_with(':') && authority.port().is_some() => Ok(authority),
+        _ => Err(AddressError::Port),
     }
 }
 
@@ -204,6 +188,7 @@ mod tests {
     fn ipv6_hosts_have_brackets_in_urls_only() {
         let address = Address::parse("http://[::1]:8200").unwrap();
         assert_eq!((address.host(), address.authority().as_str()), ("::1", "[::1]:8200"));
+        assert_eq!(Address::parse("http://::1:8200"), Ok(address));
     }
 
     #[test]
@@ -213,6 +198,8 @@ mod tests {
         assert!(matches!(Address::parse("http://"), Err(AddressError::Host(_))));
         assert!(matches!(Address::parse("http://a b"), Err(AddressError::Host(_))));
         assert!(matches!(Address::parse("http://h:99999"), Err(AddressError::Port(_))));
+        assert!(matches!(Address::parse("http://[::1]x:80"), Err(AddressError::Port(_))));
+        assert!(matches!(Address::parse("http://:80"), Err(AddressError::Host(_))));
         assert!(matches!(Address::parse("http://u:p@h"), Err(AddressError::UserInfo)));
     }
 

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use ::http::{HeaderValue, Uri};
 use hyper_util::client::proxy::matcher::{Intercept, Matcher};
 
-use super::address::split_port;
+use super::address::parse_authority;
 use crate::config::IpRange;
 
 /// Decides which proxy, if any, a request goes through.
@@ -22,7 +22,7 @@ pub struct ProxySettings {
 enum Exception {
     All,
     Range(IpRange),
-    Address(IpAddr, u16),
+    Address(IpAddr, Option<u16>),
     Domain { suffix: String, with_apex: bool, port: Option<u16> },
 }
 
@@ -91,16 +91,12 @@ impl Exception {
         if let Ok(range) = IpRange::parse(&entry) {
             return Some(Self::Range(range));
         }
-        let (host, port) = split_port(&entry)?;
-        match (host.parse(), port) {
-            (Ok(ip), Some(port)) => return Some(Self::Address(ip, port)),
-            (Ok(ip), None) => return IpRange::parse(&format!("{ip}")).ok().map(Self::Range),
-            (Err(_), _) => {}
+        let authority = parse_authority(&entry).ok()?;
+        let (host, port) = (authority.host().trim_matches(['[', ']']), authority.port_u16());
+        if let Ok(ip) = host.parse() {
+            return Some(Self::Address(ip, port));
         }
         let domain = host.strip_prefix('*').filter(|rest| rest.starts_with('.')).unwrap_or(host);
-        if domain.is_empty() {
-            return None;
-        }
         let with_apex = !domain.starts_with('.');
         let suffix = if with_apex { format!(".{domain}") } else { domain.to_owned() };
         Some(Self::Domain { suffix, with_apex, port })
@@ -110,7 +106,7 @@ impl Exception {
         match self {
             Self::All => true,
             Self::Range(range) => ip.is_some_and(|ip| range.contains(ip)),
-            Self::Address(address, only) => ip == Some(*address) && port == *only,
+            Self::Address(address, only) => ip == Some(*address) && only.is_none_or(|only| only == port),
             Self::Domain { suffix, with_apex, port: only } => {
                 (host.ends_with(suffix) || *with_apex && host == &suffix[1..])
                     && only.is_none_or(|only| only == port)

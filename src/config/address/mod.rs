@@ -6,6 +6,8 @@ mod template;
 use std::fmt;
 use std::net::{IpAddr, Ipv6Addr};
 
+use ipnet::IpNet;
+
 use super::section::printable;
 
 /// The address of a listener: an IP address or host name, and a port.
@@ -131,27 +133,20 @@ impl IpRange {
                 quoted(text)
             )
         };
+        // The parser of `IpNet` would accept `010.0.0.0`, which other programs read as octal.
         let (address, prefix) = text.split_once('/').map_or((text, None), |(a, p)| (a, Some(p)));
         let address: IpAddr = address.parse().map_err(|_| error())?;
-        let longest = if address.is_ipv4() { 32 } else { 128 };
-        let prefix_bits = prefix.map_or(Ok(longest), str::parse).map_err(|_| error())?;
-        if prefix_bits > longest {
-            return Err(error());
-        }
-        Ok(Self { address, prefix_bits })
+        let net = match prefix {
+            Some(bits) => IpNet::new(address, bits.parse().map_err(|_| error())?).map_err(|_| error())?,
+            None => IpNet::from(address),
+        };
+        Ok(Self { address, prefix_bits: net.prefix_len() })
     }
 
     /// Whether an address is in the range. IPv4 addresses are never in IPv6 ranges and vice versa.
     #[must_use]
     pub fn contains(&self, address: IpAddr) -> bool {
-        let (mine, theirs, width) = match (self.address, address) {
-            (IpAddr::V4(a), IpAddr::V4(b)) => (u128::from(a.to_bits()), u128::from(b.to_bits()), 32),
-            (IpAddr::V6(a), IpAddr::V6(b)) => (a.to_bits(), b.to_bits(), 128),
-            _ => return false,
-        };
-        // A prefix of 0 bits needs a shift by the whole width, which `checked_shr` refuses for 128
-        // bits.
-        (mine ^ theirs).checked_shr(width - u32::from(self.prefix_bits)).unwrap_or(0) == 0
+        IpNet::new(self.address, self.prefix_bits).is_ok_and(|net| net.contains(&address))
     }
 }
 
@@ -349,7 +344,7 @@ mod tests {
         assert_eq!(range("10.0.0.0/8"), Ok(8));
         assert_eq!(range("10.1.2.3"), Ok(32));
         assert_eq!(range("fd00::/64"), Ok(64));
-        for text in ["10.0.0.0/33", "10.0.0/8", "host", "", "10.0.0.0/", "::/129"] {
+        for text in ["10.0.0.0/33", "10.0.0/8", "host", "", "10.0.0.0/", "::/129", "010.0.0.0/8"] {
             assert!(range(text).is_err(), "{text}");
         }
     }
