@@ -23,7 +23,7 @@
 #include <unistd.h>
 
 enum op { OPEN = 1, WRITE = 2, TRUNCATE = 4, SYNC = 8, RANGE = 16, RENAME = 32, UNLINK = 64, MKDIR = 128 };
-enum action { FAIL = 1, SHORT = 2, DELAY = 3, HANG = 4, LIE = 5, KILL = 6 };
+enum action { FAIL = 1, SHORT = 2, HANG = 3, KILL = 4 };
 
 #define RULES 32
 #define PATH_BYTES 4096
@@ -148,17 +148,11 @@ static int judge(enum op op, const char *path, long *result, size_t *length) {
     case SHORT:
         if ((size_t)rule.argument < *length) *length = (size_t)rule.argument;
         return 2;
-    case DELAY:
-        sleep_ms(rule.argument);
-        return 0;
     case HANG:
         /* Hang until the rules change. Compare with the generation of the rule, because another thread may already have
          * read newer rules. */
         while (cell->generation == generation) sleep_ms(2);
         return 0;
-    case LIE:
-        *result = op == WRITE ? (long)*length : 0;
-        return 1;
     default:
         syscall(SYS_kill, syscall(SYS_getpid), SIGKILL);
         return 0;

@@ -1,5 +1,5 @@
-//! Injects disk and clock faults into one process: failed, short, slow, hanging and lost writes and
-//! syncs, and clock steps. Can also record all file changes.
+//! Injects disk and clock faults into one process: failed, short and hanging writes and syncs, and
+//! clock steps. Can also record all file changes.
 //!
 //! A small library is compiled with `cc` and preloaded (`LD_PRELOAD`) into the process, where it
 //! intercepts calls of the C library. The rules can be changed while the process runs.
@@ -89,9 +89,7 @@ impl FileOp {
 enum Action {
     Fail(Errno, Duration),
     Short(usize),
-    Delay(Duration),
     Hang,
-    Lie,
     Kill,
 }
 
@@ -158,23 +156,11 @@ impl Rule {
         self.does(Action::Short(bytes))
     }
 
-    /// Delays the matching file operations by this time.
-    #[must_use]
-    pub fn delays(self, by: Duration) -> Self {
-        self.does(Action::Delay(by))
-    }
-
     /// Makes the matching file operations hang until the rules are changed.
     /// Then they are executed.
     #[must_use]
     pub fn hangs(self) -> Self {
         self.does(Action::Hang)
-    }
-
-    /// Makes the matching file operations report success without being executed.
-    #[must_use]
-    pub fn lies(self) -> Self {
-        self.does(Action::Lie)
     }
 
     /// Kills the process with SIGKILL at a matching file operation.
@@ -193,10 +179,8 @@ impl Rule {
         let (kind, argument, error) = match self.action {
             Action::Fail(error, after) => (1, ms(after), error.raw_os_error()),
             Action::Short(bytes) => (2, bytes as u64, 0),
-            Action::Delay(by) => (3, ms(by), 0),
-            Action::Hang => (4, 0, 0),
-            Action::Lie => (5, 0, 0),
-            Action::Kill => (6, 0, 0),
+            Action::Hang => (3, 0, 0),
+            Action::Kill => (4, 0, 0),
         };
         let Self { ops, path, skip, times, .. } = self;
         format!("rule {ops} {skip} {times} {kind} {argument} {error} {path}\n")
