@@ -1,7 +1,7 @@
 //! openraft's type parameters, and conversions to the types of the storage crate.
 //!
-//! openraft's types never reach a disk or another node. [`crate::log::entry`] and [`crate::transport::wire`] encode
-//! them in versioned formats of their own.
+//! openraft's types never reach a disk or another node. [`crate::log::entry`] and
+//! [`crate::transport::wire`] encode them in versioned formats of their own.
 
 use std::{fmt, io};
 

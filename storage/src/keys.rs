@@ -66,7 +66,7 @@ impl RecordKey {
     ///
     /// # Errors
     /// [`InvalidKey`] if the area is unknown, a name or segment is empty, a length does not fit, or
-    /// the key is longer than [`MAX_KEY_BYTES`].
+    /// the key is longer than 16 KiB.
     pub fn parse(bytes: impl Into<Bytes>) -> Result<Self, InvalidKey> {
         let bytes = bytes.into();
         if bytes.len() > MAX_KEY_BYTES {

@@ -200,7 +200,7 @@ impl TlsKeys {
     /// Leader only.
     ///
     /// # Errors
-    /// As [`Directory::pin_next_key`].
+    /// As `Directory::pin_next_key`.
     pub async fn pin(
         &self,
         raft_id: u64,

@@ -35,8 +35,8 @@ pub enum StepDownError {
 /// Transfers the leadership of this node to another one.
 ///
 /// The requested node may win an election although its voters granted this leader a lease. So the
-/// lease of a term ends with the first request, and reads ask [`requested_in`](Self::requested_in)
-/// before they rely on it.
+/// lease of a term ends with the first request, and reads ask `requested_in` before they rely on
+/// it.
 pub struct LeadershipTransfers {
     view: ClusterView,
     directory: Arc<DirectoryWriter>,

@@ -52,7 +52,7 @@ pub struct DiskWatch {
 pub struct DiskStatus {
     /// Free space.
     pub space: SpaceStatus,
-    /// Whether a sync took longer than [`SLOW_SYNC`], and the disk has not been fast since.
+    /// Whether a sync took longer than a second, and the disk has not been fast since.
     pub slow: bool,
 }
 
