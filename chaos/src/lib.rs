@@ -17,12 +17,12 @@ pub mod mock_server;
 pub mod raw;
 pub mod scan;
 pub mod scratch;
-pub mod skip;
+mod skip;
 pub mod stacks;
 
 pub use keystead_drill::{
     Builder, CertFiles, Cli, Client, Cluster, Direction, Error, Load, Node, NodeConfig, Output, Pki, Process,
-    Response, Result, SmallDisk, cli, client, cluster, load, node, ports, process, softhsm, wait,
+    Response, Result, SmallDisk, client, cluster, load, node, ports, process, softhsm, wait,
 };
 
 pub use faults::{Clock, Errno, Faults, FileOp, Rule};

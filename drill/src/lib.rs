@@ -14,7 +14,7 @@
 //!
 //! This crate is part of the server's binary. Tools that only tests need belong to `chaos/`.
 
-pub mod cli;
+mod cli;
 pub mod client;
 pub mod cluster;
 mod config;

@@ -9,7 +9,7 @@ use std::{
 };
 
 use crate::common::auto_unseal::{SealKeyFiles, wait_until_unsealed, with_seals};
-use keystead_chaos::{Builder, Cluster, Errno, Faults, FileOp, Rule, cli::Output, wait};
+use keystead_chaos::{Builder, Cluster, Errno, Faults, FileOp, Output, Rule, wait};
 use serde_json::json;
 
 const TIMEOUT: Duration = Duration::from_secs(30);

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use keystead_chaos::{Client, Cluster, Node, cli::Output, load, wait};
+use keystead_chaos::{Client, Cluster, Node, Output, load, wait};
 use serde_json::{Value, json};
 
 const TIMEOUT: Duration = Duration::from_secs(20);

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use crate::common::{BINARY, ready_cluster, three_nodes};
-use keystead_chaos::{Cluster, Node, NodeConfig, cli::Cli, wait};
+use keystead_chaos::{Cli, Cluster, Node, NodeConfig, wait};
 use serde_json::{Value, json};
 
 const TIMEOUT: Duration = Duration::from_secs(30);

@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use keystead_chaos::{skip::skip, softhsm};
+use keystead_chaos::{skip, softhsm};
 use rustix::process::Signal;
 
 use crate::common::{BINARY, is_installed, one_node};
