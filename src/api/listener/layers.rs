@@ -225,10 +225,11 @@ async fn limit_waiting_reads(request: Box<Translated>, next: impl Next<Translate
 
 /// Ends a request after `max_request_duration`. The time for receiving the body does not count.
 async fn limit_duration(request: Box<Translated>, next: impl Next<Translated>) -> Outcome {
-    let (refuse, writes) = (request.http.refuse, request.vault.request.operation.writes());
+    let (refuse, may_write) = (request.http.refuse, request.vault.context.may_write.clone());
+    may_write.set(request.vault.request.operation.writes());
     let time_limit = request.http.listener.rules.max_request_duration;
     tokio::time::timeout(time_limit, next.oneshot(request)).await.unwrap_or_else(|_elapsed| {
-        Ok(refuse(match writes {
+        Ok(refuse(match may_write.is_set() {
             // A proposed log entry can still be committed.
             true => ApiError::OutcomeUnknown,
             false => {

@@ -43,13 +43,14 @@ pub struct RequestContext {
 
 /// Whether a request may change something. Copies share the value.
 ///
-/// The route says so at first. It also becomes true when a read tries to write.
+/// Until its route is known, the HTTP method decides. It also becomes true when a read tries to write.
 #[derive(Clone, Default)]
 pub struct MayWrite(Arc<AtomicBool>);
 
 impl MayWrite {
-    pub(super) fn set(&self) {
-        self.0.store(true, Ordering::Relaxed);
+    /// Changes the value of all copies.
+    pub fn set(&self, may_write: bool) {
+        self.0.store(may_write, Ordering::Relaxed);
     }
 
     /// Whether the request may change something, as far as is known now.

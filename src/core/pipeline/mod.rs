@@ -90,9 +90,7 @@ impl Core {
         // Long listings do not wait for anything, and `sys/in-flight-req` lists itself.
         let list_at_start = operation == Operation::List || route.path == "sys/in-flight-req";
         let context = Arc::new(context);
-        if route.writes(operation) {
-            context.may_write.set();
-        }
+        context.may_write.set(route.writes(operation));
         let running = self.run_request(request, &context, &route);
         let mut result = self.in_flight.track(in_flight, list_at_start, running).await;
         if let Ok(body) = &mut result {
@@ -357,7 +355,7 @@ impl Core {
             }
             if txn.write_count() > 0 || txn.take_preparation().is_some() {
                 metrics::counter!("keystead_core_reads_rerun_on_leader_total").increment(1);
-                context.may_write.set();
+                context.may_write.set(true);
                 return Err(ApiError::LeaderOnly);
             }
             if txn.reads_are_consistent()? && replica.confirm_read(&barrier) {
