@@ -40,6 +40,8 @@ pub trait Consensus: Send + Sync + 'static {
     /// Returns the cluster time in milliseconds since the Unix epoch.
     /// It never goes backwards and differs between nodes by at most a round trip.
     fn cluster_time_ms(&self) -> u64;
+    /// Returns the feature level of the cluster: the lowest of its members. It never falls.
+    fn feature_level(&self) -> u32;
     /// Returns a channel that follows the current leader.
     fn leadership(&self) -> watch::Receiver<Leadership>;
     /// Forwards a request to the leader and waits for its answer.

@@ -282,6 +282,10 @@ impl Consensus for Replica {
         self.clock.now_ms()
     }
 
+    fn feature_level(&self) -> u32 {
+        self.directory().feature_level
+    }
+
     fn leadership(&self) -> watch::Receiver<Leadership> {
         self.view.leadership.clone()
     }

@@ -10,16 +10,16 @@ use super::{AllowedDevices, DeviceKind, chain::ChainHead, entry::Salt, file, sin
 use crate::{
     barrier::MountId,
     logical::{
-        codec,
         error::ApiError,
         fields::{Fields, parse_bool},
         path::segments,
+        record::record,
         request::{Operation, Request},
         response::ResponseBody,
         time::rfc3339,
     },
     secret::random_array,
-    state::transaction::{Transaction, kind},
+    state::transaction::Transaction,
 };
 
 /// Storage path of the [`AuditTable`]. The record always exists; every request reads it.
@@ -103,6 +103,7 @@ struct DisabledDevice {
     /// Time at which it was disabled, in milliseconds since the Unix epoch.
     disabled_ms: u64,
 }
+record!(DisabledDevice, AUDIT);
 
 /// The replicated list of enabled audit devices and recorded request headers.
 #[derive(Clone, Default, PartialEq, Eq, Encode, Decode)]
@@ -112,16 +113,9 @@ pub struct AuditTable {
     /// The names of the recorded headers in lower case, and whether their values are hashed.
     pub headers: BTreeMap<String, bool>,
 }
+record!(AuditTable, AUDIT);
 
 impl AuditTable {
-    /// Encodes the table for storage.
-    ///
-    /// # Errors
-    /// [`ApiError::TooLarge`].
-    pub fn encode(&self) -> Result<Vec<u8>, ApiError> {
-        codec::encode(self)
-    }
-
     /// Returns the names of all recorded headers, and whether their values are hashed.
     pub fn recorded_headers(&self) -> impl Iterator<Item = (&str, bool)> {
         let defaults = DEFAULT_HEADERS.into_iter().filter(|name| !self.headers.contains_key(*name));
@@ -130,12 +124,11 @@ impl AuditTable {
     }
 
     fn load(txn: &mut Transaction) -> Result<Self, ApiError> {
-        let bytes = txn.get(MountId::VAULT, &AUDIT_PATH, kind::AUDIT)?;
-        bytes.map_or(Ok(Self::default()), |bytes| codec::decode(&bytes))
+        Ok(txn.load(&AUDIT_PATH)?.unwrap_or_default())
     }
 
     fn store(&self, txn: &mut Transaction) -> Result<(), ApiError> {
-        txn.put(MountId::VAULT, &AUDIT_PATH, kind::AUDIT, self.encode()?)
+        txn.store(&AUDIT_PATH, self)
     }
 
     fn at(&self, path: &str) -> Option<&DeviceConfig> {
@@ -169,12 +162,7 @@ pub(crate) fn handle_devices(
                 let device = table.devices.remove(at);
                 let (file_path, chain_key) = (device.file_path().to_owned(), device.chain_key);
                 let kept = DisabledDevice { path, file_path, chain_key, disabled_ms: txn.now_ms() };
-                txn.put(
-                    MountId::VAULT,
-                    &[DISABLED, &hex::encode(device.id)],
-                    kind::AUDIT,
-                    codec::encode(&kept)?,
-                )?;
+                txn.store(&[DISABLED, &hex::encode(device.id)], &kept)?;
                 table.store(txn)?;
             }
             Ok(ResponseBody::NoContent)
@@ -341,8 +329,7 @@ pub(crate) fn handle_key(request: &Request, txn: &mut Transaction) -> Result<Res
     let path = format!("{name}/");
     let mut disabled = Vec::new();
     for id in txn.list(MountId::VAULT, &[DISABLED])? {
-        let Some(bytes) = txn.get(MountId::VAULT, &[DISABLED, &id.name], kind::AUDIT)? else { continue };
-        let device: DisabledDevice = codec::decode(&bytes)?;
+        let Some(device) = txn.load::<DisabledDevice>(&[DISABLED, &id.name])? else { continue };
         if device.path == path {
             disabled.push((
                 device.disabled_ms,
@@ -404,9 +391,13 @@ fn named(prefix: &str, request: &Request, txn: &mut Transaction) -> Result<Devic
     found.ok_or_else(|| unknown_device(below))
 }
 
+/// The newest MACs of one audit device on one node, one for each boot.
+#[derive(Default, Encode, Decode)]
+struct ChainHeads(Vec<ChainHead>);
+record!(ChainHeads, AUDIT_HEAD);
+
 fn load_heads(id: &str, node: &str, txn: &mut Transaction) -> Result<Vec<ChainHead>, ApiError> {
-    let bytes = txn.get(MountId::VAULT, &["audit-head", id, node], kind::AUDIT_HEAD)?;
-    bytes.map_or(Ok(Vec::new()), |bytes| codec::decode(&bytes))
+    Ok(txn.load::<ChainHeads>(&["audit-head", id, node])?.unwrap_or_default().0)
 }
 
 /// Handles requests to `sys/config/auditing/request-headers` and its subpaths.
@@ -476,7 +467,7 @@ pub(crate) fn save_heads(request: &Request, txn: &mut Transaction) -> Result<Res
         }
         let excess = heads.len().saturating_sub(MAX_BOOTS);
         heads.drain(..excess);
-        txn.put(MountId::VAULT, &["audit-head", id, &node], kind::AUDIT_HEAD, codec::encode(&heads)?)?;
+        txn.store(&["audit-head", id, &node], &ChainHeads(heads))?;
     }
     Ok(ResponseBody::NoContent)
 }

@@ -2,6 +2,8 @@
 
 use bincode::{Decode, Encode};
 
+use crate::{config::AllowList, logical::record::record};
+
 /// Storage path of the cluster's allow list for client addresses.
 pub(super) const ALLOW_LIST_PATH: [&str; 2] = ["config", "allow-list"];
 /// Storage path of the [`CorsConfig`].
@@ -28,6 +30,8 @@ pub struct CorsConfig {
     /// Headers in addition to those that are always allowed.
     pub headers: Vec<String>,
 }
+record!(CorsConfig, CORS);
+record!(AllowList, ALLOW_LIST);
 
 impl CorsConfig {
     /// Whether web pages of this origin may call the API.

@@ -1,17 +1,18 @@
 //! The first records of a new vault.
 
+use keystead_raft::OLDEST_LEVEL;
 use keystead_storage::Write;
 
 use crate::{
     audit::{AUDIT_PATH, AuditTable},
     barrier::MountId,
     lease::{REVOCATIONS_PATH, Revocations},
-    logical::{codec, error::ApiError},
-    policy::EPOCH_PATH,
+    logical::error::ApiError,
+    policy::{EPOCH_PATH, PolicyEpoch},
     secret::SecretString,
     state::{
         mounts::{MOUNTS_PATH, MountTable},
-        transaction::{kind, seal_record},
+        transaction::{seal_record, seal_vault_record},
     },
     token::{self, TokenRecord, Unsealed},
 };
@@ -29,13 +30,11 @@ pub fn initial_writes(
     dev_mounts: bool,
 ) -> Result<Vec<Write>, ApiError> {
     let barrier = &unsealed.barrier;
-    let table = MountTable::initial(dev_mounts).encode()?;
-    let revocations = Revocations::default().encode()?;
     let mut writes = vec![
-        seal_record(barrier, MountId::VAULT, &MOUNTS_PATH, kind::MOUNTS, &table)?,
-        seal_record(barrier, MountId::VAULT, &REVOCATIONS_PATH, kind::REVOCATIONS, &revocations)?,
-        seal_record(barrier, MountId::VAULT, &AUDIT_PATH, kind::AUDIT, &AuditTable::default().encode()?)?,
-        seal_record(barrier, MountId::VAULT, &EPOCH_PATH, kind::POLICY_EPOCH, &codec::encode(&0_u64)?)?,
+        seal_vault_record(barrier, &MOUNTS_PATH, &MountTable::initial(dev_mounts))?,
+        seal_vault_record(barrier, &REVOCATIONS_PATH, &Revocations::default())?,
+        seal_vault_record(barrier, &AUDIT_PATH, &AuditTable::default())?,
+        seal_vault_record(barrier, &EPOCH_PATH, &PolicyEpoch::default())?,
     ];
     writes.extend(root_token_writes(unsealed, root_token, now_ms)?);
     Ok(writes)
@@ -52,7 +51,7 @@ pub fn root_token_writes(
 ) -> Result<Vec<Write>, ApiError> {
     let hash = token::token_hash(&unsealed.token_key, root_token)
         .ok_or_else(|| ApiError::invalid("the root token must be printable text"))?;
-    let records = token::records(hash, &TokenRecord::root(now_ms))?;
+    let records = token::records(hash, &TokenRecord::root(now_ms), OLDEST_LEVEL)?;
     let sealed = records.into_iter().map(|put| {
         let path: Vec<&str> = put.path.iter().map(String::as_str).collect();
         seal_record(&unsealed.barrier, MountId::VAULT, &path, put.kind, &put.value)

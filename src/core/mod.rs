@@ -45,13 +45,13 @@ use crate::{
     audit::{AUDIT_PATH, AuditTable, Broker},
     config::AllowList,
     lease::{LeaseCleanup, REVOCATIONS_PATH, Revocations},
-    logical::error::ApiError,
+    logical::{error::ApiError, record::Record},
     policy::PolicyCache,
     quota::{RATE_LIMITS_PATH, RateLimiter, Recount, rate_limit::RateLimits},
     state::{
         mounts::{LeaseLimits, MountCache},
         record_cache::RecordCache,
-        transaction::{Transaction, kind},
+        transaction::Transaction,
     },
     token::Unsealed,
 };
@@ -103,12 +103,12 @@ impl Core {
             settings,
             runtime: tokio::runtime::Handle::current(),
             mounts: MountCache::default(),
-            revocations: RecordCache::new(&REVOCATIONS_PATH, kind::REVOCATIONS),
+            revocations: RecordCache::new(&REVOCATIONS_PATH),
             policies: PolicyCache::default(),
-            audit_table: RecordCache::new(&AUDIT_PATH, kind::AUDIT),
-            cors: RecordCache::new(&CORS_PATH, kind::CORS),
-            allow_list: RecordCache::new(&ALLOW_LIST_PATH, kind::ALLOW_LIST),
-            rate_limits: RecordCache::new(&RATE_LIMITS_PATH, kind::RATE_LIMITS),
+            audit_table: RecordCache::new(&AUDIT_PATH),
+            cors: RecordCache::new(&CORS_PATH),
+            allow_list: RecordCache::new(&ALLOW_LIST_PATH),
+            rate_limits: RecordCache::new(&RATE_LIMITS_PATH),
             audit,
             rate_limiter: RateLimiter::default(),
             request_metrics: RequestMetrics::new(),
@@ -192,15 +192,12 @@ impl Core {
     /// Returns a record as this node has applied it, for decisions before a request runs.
     ///
     /// `None` if there is no such record, and while this node is sealed.
-    fn cached_record<T: bincode::Decode<()>>(
-        &self,
-        cache: &RecordCache<T>,
-    ) -> Result<Option<Arc<T>>, ApiError> {
+    fn cached_record<T: Record>(&self, cache: &RecordCache<T>) -> Result<Option<Arc<T>>, ApiError> {
         if let Some(known) = cache.cached() {
             return Ok(known);
         }
         let Ok((unsealed, replica)) = self.open() else { return Ok(None) };
-        let mut txn = Transaction::new(Arc::clone(&unsealed.barrier), replica.state(), 0);
+        let mut txn = Transaction::begin(&unsealed.barrier, &*replica);
         cache.get(&unsealed.barrier, &mut txn)
     }
 }

@@ -9,9 +9,9 @@ use std::{
 
 use bytes::Bytes;
 use keystead_raft::{
-    AutopilotConfig, AutopilotState, BoxFuture, ClusterTlsKeys, Consensus, DiskShortage, ForwardError,
-    KeyRotation, LeaderInfo, Leadership, ProposeError, ProposeOutcome, ReadBarrier, ReadError, StopSafety,
-    Verification,
+    AutopilotConfig, AutopilotState, BoxFuture, ClusterTlsKeys, Consensus, DiskShortage, FEATURE_LEVEL,
+    ForwardError, KeyRotation, LeaderInfo, Leadership, ProposeError, ProposeOutcome, ReadBarrier, ReadError,
+    StopSafety, Verification,
 };
 use keystead_storage::{
     ApplyEntry, ApplyOp, Command, DataDir, EncryptedState, LogEngineName, LogId, MAX_OPERATIONS, Observer,
@@ -130,6 +130,7 @@ pub struct TestReplica {
     pub proposals: Mutex<Vec<Txn>>,
     pub leader: Mutex<Weak<Core>>,
     pub shortage: Mutex<Option<DiskShortage>>,
+    pub feature_level: Mutex<u32>,
 }
 
 impl TestReplica {
@@ -142,6 +143,7 @@ impl TestReplica {
             proposals: Mutex::default(),
             leader: Mutex::default(),
             shortage: Mutex::default(),
+            feature_level: Mutex::new(FEATURE_LEVEL),
         })
     }
 
@@ -234,6 +236,10 @@ impl Consensus for TestReplica {
 
     fn cluster_time_ms(&self) -> u64 {
         self.shared.log.lock().now_ms
+    }
+
+    fn feature_level(&self) -> u32 {
+        *self.feature_level.lock()
     }
 
     fn leadership(&self) -> watch::Receiver<Leadership> {
@@ -696,7 +702,7 @@ impl TestNode {
 /// Returns a response as another node receives it.
 pub fn logical(answer: ResponseBody) -> Logical {
     let response = Response { id: RequestId::NONE, result: Ok(answer) };
-    match Response::decode(&response.encode().unwrap()).unwrap().result {
+    match Response::decode(&response.encode(FEATURE_LEVEL).unwrap()).unwrap().result {
         Ok(ResponseBody::Logical(logical)) => logical,
         other => panic!("{other:?}"),
     }

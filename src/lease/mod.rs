@@ -13,8 +13,8 @@ use bincode::{Decode, Encode};
 use keystead_storage::{Child, EncryptedState, FolderKey, RecordKey};
 
 use super::{
-    logical::{codec, error::ApiError, response::ResponseBody},
-    state::transaction::{Transaction, kind, storage_error},
+    logical::{error::ApiError, record::record, response::ResponseBody},
+    state::transaction::{Transaction, storage_error},
     token::Unsealed,
     token::{self, TokenHash, TokenRecord},
 };
@@ -61,17 +61,17 @@ pub enum Lease {
         record: Vec<String>,
     },
 }
+record!(Lease, LEASE);
 
-impl Lease {
-    /// Encodes the lease for storage.
-    pub fn encode(&self) -> Result<Vec<u8>, ApiError> {
-        codec::encode(self)
-    }
+/// An entry of the expiry index: the lease that is due in the minute of its folder.
+#[derive(Encode, Decode)]
+pub struct DueLease(pub Lease);
+record!(DueLease, DUE);
 
-    fn decode(bytes: &[u8]) -> Result<Self, ApiError> {
-        codec::decode(bytes)
-    }
-}
+/// The first minute that is not completely processed.
+#[derive(Encode, Decode)]
+struct FirstMinute(u64);
+record!(FirstMinute, DUE);
 
 /// Followed by the id of an auth method, this stands for the method instead of a path prefix. The
 /// path of a request cannot contain it.
@@ -89,6 +89,7 @@ struct Revocation {
 /// The revoked path prefixes that can still invalidate a token.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Revocations(Vec<Revocation>);
+record!(Revocations, REVOCATIONS);
 
 impl Revocations {
     /// Creates a list that revokes all tokens created until `at_ms`.
@@ -107,11 +108,6 @@ impl Revocations {
     pub fn covers_method(&self, method: MountId, created_ms: u64) -> bool {
         let ended = self.0.iter().filter(|ended| created_ms <= ended.at_ms);
         ended.filter_map(|ended| ended.prefix.strip_prefix(METHOD_PREFIX)).any(|id| id == method.to_string())
-    }
-
-    /// Encodes the list for storage.
-    pub fn encode(&self) -> Result<Vec<u8>, ApiError> {
-        codec::encode(self)
     }
 
     /// Notes that the records below a prefix are deleted. The prefix is removed, unless it can
@@ -134,12 +130,11 @@ impl Revocations {
     }
 
     fn load(txn: &mut Transaction) -> Result<Self, ApiError> {
-        let bytes = txn.get(MountId::VAULT, &REVOCATIONS_PATH, kind::REVOCATIONS)?;
-        bytes.map_or(Ok(Self::default()), |bytes| codec::decode(&bytes))
+        Ok(txn.load(&REVOCATIONS_PATH)?.unwrap_or_default())
     }
 
     fn store(&self, txn: &mut Transaction) -> Result<(), ApiError> {
-        txn.put(MountId::VAULT, &REVOCATIONS_PATH, kind::REVOCATIONS, self.encode()?)
+        txn.store(&REVOCATIONS_PATH, self)
     }
 }
 
@@ -264,10 +259,7 @@ impl LeaseCleanup {
 
 /// Returns the lease with this lease id, such as `auth/userpass/login/x/h..`.
 pub(crate) fn find(id: &str, txn: &mut Transaction) -> Result<Option<Lease>, ApiError> {
-    let path = path_below(id);
-    let path: Vec<&str> = path.iter().map(String::as_str).collect();
-    let bytes = txn.get(MountId::VAULT, &path, kind::LEASE)?;
-    bytes.map(|bytes| Lease::decode(&bytes)).transpose()
+    txn.load(&path_below(id))
 }
 
 /// Handles `sys/leases/revoke-prefix`: revokes a lease, or all leases below a prefix.
@@ -275,13 +267,11 @@ pub(crate) fn revoke_prefix(prefix: &str, txn: &mut Transaction) -> Result<Respo
     if prefix.is_empty() {
         return Err(ApiError::invalid("missing prefix after revoke-prefix/"));
     }
-    let path = path_below(prefix);
-    let path: Vec<&str> = path.iter().map(String::as_str).collect();
     txn.mark_delete();
-    if let Some(bytes) = txn.get(MountId::VAULT, &path, kind::LEASE)? {
-        let Lease::Token(hash) = Lease::decode(&bytes)? else { return Ok(ResponseBody::NoContent) };
-        if let Some(bytes) = txn.get(MountId::VAULT, &["token", &hex::encode(hash)], kind::TOKEN)? {
-            token::revoke(txn, hash, &TokenRecord::decode(&bytes)?)?;
+    if let Some(lease) = find(prefix, txn)? {
+        let Lease::Token(hash) = lease else { return Ok(ResponseBody::NoContent) };
+        if let Some(record) = txn.load(&["token", &hex::encode(hash)])? {
+            token::revoke(txn, hash, &record)?;
         }
     }
     revoke_below(prefix, txn)?;
@@ -362,8 +352,8 @@ fn revoke_expired(
 
 /// The first minute that is not completely processed.
 fn first_minute(present: u64, txn: &mut Transaction) -> Result<u64, ApiError> {
-    if let Some(bytes) = txn.get(MountId::VAULT, &PROGRESS_PATH, kind::DUE)? {
-        return codec::decode(&bytes);
+    if let Some(FirstMinute(minute)) = txn.load(&PROGRESS_PATH)? {
+        return Ok(minute);
     }
     let names = txn.list(MountId::VAULT, &["due"])?;
     let first = names.first().and_then(|name| name.name.parse().ok());
@@ -374,7 +364,7 @@ impl ExpiryPosition {
     /// Stores the position for the next leader.
     fn store(&mut self, txn: &mut Transaction) -> Result<(), ApiError> {
         if self.stored != self.next {
-            txn.put(MountId::VAULT, &PROGRESS_PATH, kind::DUE, codec::encode(&self.next)?)?;
+            txn.store(&PROGRESS_PATH, &FirstMinute(self.next))?;
             self.stored = self.next;
         }
         Ok(())
@@ -389,25 +379,22 @@ fn expire(
     txn: &mut Transaction,
     expire_record: ExpireRecord,
 ) -> Result<(), ApiError> {
-    let filed = txn.get(MountId::VAULT, &["due", folder, name], kind::DUE)?;
+    let filed = txn.load(&["due", folder, name])?;
     txn.delete(MountId::VAULT, &["due", folder, name])?;
-    let hash = match filed.map(|bytes| Lease::decode(&bytes)).transpose()? {
+    let hash = match filed.map(|DueLease(lease)| lease) {
         Some(Lease::Token(hash)) => hash,
         Some(Lease::AuthRecord { method, mount, record }) => {
             return expire_record(&method, mount, &record, txn);
         }
         None => return Ok(()),
     };
-    let Some(bytes) = txn.get(MountId::VAULT, &["token", name], kind::TOKEN)? else { return Ok(()) };
-    let mut record = TokenRecord::decode(&bytes)?;
+    let Some(mut record) = txn.load::<TokenRecord>(&["token", name])? else { return Ok(()) };
     match record.expires_ms {
         Some(end) if end > now_ms => {
             let minute = due_minute(end);
             record.due_minute = Some(minute);
-            let due = due_path(minute, &hash);
-            let due: Vec<&str> = due.iter().map(String::as_str).collect();
-            txn.put(MountId::VAULT, &due, kind::DUE, Lease::Token(hash).encode()?)?;
-            txn.put(MountId::VAULT, &["token", name], kind::TOKEN, record.encode()?)
+            txn.store(&due_path(minute, &hash), &DueLease(Lease::Token(hash)))?;
+            txn.store(&["token", name], &record)
         }
         None => Ok(()),
         Some(_) => {
@@ -476,13 +463,11 @@ fn revoke_lease(
     let invalid = |error: &dyn std::fmt::Display| ApiError::internal("listing leases", error);
     let (mount, path) = unsealed.barrier.open_path(key.as_bytes()).map_err(|error| invalid(&error))?;
     let path: Vec<&str> = path.iter().map(String::as_str).collect();
-    let Some(bytes) = txn.get(mount, &path, kind::LEASE)? else { return Ok(false) };
-    let Lease::Token(hash) = Lease::decode(&bytes)? else { return Ok(false) };
-    let Some(bytes) = txn.get(MountId::VAULT, &["token", &hex::encode(hash)], kind::TOKEN)? else {
+    let Some(Lease::Token(hash)) = txn.load(&path)? else { return Ok(false) };
+    let Some(record) = txn.load::<TokenRecord>(&["token", &hex::encode(hash)])? else {
         txn.delete(mount, &path)?;
         return Ok(true);
     };
-    let record = TokenRecord::decode(&bytes)?;
     if record.created_ms > at_ms {
         return Ok(false);
     }

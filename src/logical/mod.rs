@@ -14,6 +14,7 @@ pub mod go_json;
 pub mod json;
 pub mod page;
 pub mod path;
+pub mod record;
 pub mod request;
 pub mod response;
 pub mod time;

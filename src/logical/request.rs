@@ -6,13 +6,13 @@ use percent_encoding::percent_decode_str;
 use serde_json::{Map, Value};
 
 use super::{
-    codec,
     error::ApiError,
     json::{self, JsonError},
     path::{RequestPath, has_valid_escapes},
+    record::{Record, record},
     response::{map_to_text, text_to_map},
 };
-use crate::secret::{SecretString, random_array};
+use crate::secret::{SecretBytes, SecretString, random_array};
 
 /// The operation of a request, by its HTTP method. An update can also create a new object.
 ///
@@ -108,8 +108,8 @@ struct Wire {
     operation: Operation,
     path: String,
     uri: String,
-    data: String,
-    token: Option<String>,
+    data: SecretString,
+    token: Option<SecretString>,
     /// Unused. It keeps its place in the format.
     namespace: Option<String>,
     no_forward: bool,
@@ -121,6 +121,7 @@ struct Wire {
     internal: bool,
     headers: Vec<(String, String)>,
 }
+record!(Wire);
 
 impl Request {
     /// Creates a request for `path` without fields or a token.
@@ -149,19 +150,18 @@ impl Request {
         }
     }
 
-    /// Encodes the request to forward it to the leader.
+    /// Encodes the request to forward it to the leader of a cluster at `feature_level`.
     ///
-    /// The buffer contains the token and secrets. It is sent over mutual TLS only, and not
-    /// overwritten afterwards.
-    pub fn encode(&self) -> Result<Vec<u8>, ApiError> {
-        codec::encode(&Wire {
+    /// The buffer contains the token and secrets. It is sent over mutual TLS only.
+    pub fn encode(&self, feature_level: u32) -> Result<SecretBytes, ApiError> {
+        let wire = Wire {
             id: self.id.0,
             operation: self.operation,
             // The leader computes the canonical path from its own mount table.
             path: self.path.sent().to_owned(),
             uri: self.uri.clone(),
-            data: map_to_text(&self.data),
-            token: self.token.as_ref().map(|token| token.expose().to_owned()),
+            data: SecretString::new(map_to_text(&self.data)),
+            token: self.token.clone(),
             namespace: None,
             no_forward: self.no_forward,
             wrap_ttl_s: self.wrap_ttl_s,
@@ -171,12 +171,13 @@ impl Request {
             retry: self.retry,
             internal: self.internal,
             headers: self.headers.clone(),
-        })
+        };
+        wire.to_bytes(feature_level)
     }
 
     /// Decodes a forwarded request, with the same checks as for a client's request.
     pub fn decode(bytes: &[u8]) -> Result<Self, ApiError> {
-        let wire: Wire = codec::decode(bytes)?;
+        let wire = Wire::from_bytes(bytes)?;
         let path =
             RequestPath::from_decoded(wire.path).map_err(|error| ApiError::invalid(error.to_string()))?;
         Ok(Self {
@@ -184,8 +185,8 @@ impl Request {
             operation: wire.operation,
             path,
             uri: wire.uri,
-            data: text_to_map(&wire.data)?,
-            token: wire.token.map(SecretString::new),
+            data: text_to_map(wire.data.expose())?,
+            token: wire.token,
             no_forward: wire.no_forward,
             wrap_ttl_s: wire.wrap_ttl_s,
             client_address: wire.client_address,
@@ -363,7 +364,7 @@ mod tests {
         request.retry = true;
         request.base_index = 9;
         request.client_certificates = Some(vec![1, 2]);
-        let back = Request::decode(&request.encode().unwrap()).unwrap();
+        let back = Request::decode(&request.encode(1).unwrap()).unwrap();
         assert_eq!((back.id, back.operation, back.retry), (request.id, Operation::Update, true));
         assert_eq!((&back.data, back.path.as_str()), (&request.data, "secret/data/a"));
         assert_eq!(back.token.as_ref().unwrap().expose(), "hvs.x");
@@ -374,7 +375,7 @@ mod tests {
             operation: Operation::Read,
             path: "secret/../sys".to_owned(),
             uri: String::new(),
-            data: "{}".to_owned(),
+            data: SecretString::new("{}".to_owned()),
             token: None,
             namespace: None,
             no_forward: false,
@@ -385,8 +386,8 @@ mod tests {
             retry: false,
             internal: false,
         };
-        assert!(Request::decode(&codec::encode(&wire).unwrap()).is_err());
-        let bytes = request.encode().unwrap();
+        assert!(Request::decode(&wire.to_bytes(1).unwrap()).is_err());
+        let bytes = request.encode(1).unwrap();
         for cut in [0, 1, bytes.len() / 2, bytes.len() - 1] {
             assert!(Request::decode(&bytes[..cut]).is_err());
         }

@@ -10,8 +10,12 @@ use serde::{Serialize, Serializer};
 use serde_json::{Map, Value};
 use tokio::sync::mpsc;
 
-use super::{codec, error::ApiError, json};
-use crate::secret::SecretString;
+use super::{
+    error::ApiError,
+    json,
+    record::{Record, record},
+};
+use crate::secret::{SecretBytes, SecretString};
 
 /// The response to a request: a body or an error.
 ///
@@ -341,7 +345,7 @@ impl ResponseBody {
 // bincode cannot encode JSON values, so they are encoded as JSON text.
 #[derive(Encode, Decode)]
 struct WireLogical {
-    data: Option<String>,
+    data: Option<SecretString>,
     also_top_level: bool,
     lease_duration_s: u64,
     warnings: Vec<String>,
@@ -362,47 +366,47 @@ enum WireBody {
     Redirect { location: String },
 }
 
-type WireResult = Result<WireBody, ApiError>;
+#[derive(Encode, Decode)]
+struct WireResult(Result<WireBody, ApiError>);
+record!(WireResult, RESPONSE);
 
 #[derive(Encode, Decode)]
 struct WireResponse {
     id: [u8; 16],
     result: WireResult,
 }
+record!(WireResponse);
 
 impl Response {
-    /// Encodes the response to a forwarded request.
-    pub fn encode(&self) -> Result<Vec<u8>, ApiError> {
-        codec::encode(&WireResponse { id: self.id.0, result: self.to_wire() })
+    /// Encodes the response to a forwarded request, for a cluster at `feature_level`.
+    pub fn encode(&self, feature_level: u32) -> Result<SecretBytes, ApiError> {
+        WireResponse { id: self.id.0, result: self.to_wire() }.to_bytes(feature_level)
     }
 
     /// Decodes a response from [`Response::encode`].
     pub fn decode(bytes: &[u8]) -> Result<Self, ApiError> {
-        let wire: WireResponse = codec::decode(bytes)?;
+        let wire = WireResponse::from_bytes(bytes)?;
         Self::from_wire(RequestId(wire.id), wire.result)
     }
 
     /// Encodes the response without its id, to store it with the write that it belongs to.
     ///
     /// A repeated request then gets the same response.
-    pub fn encode_result(&self) -> Result<Vec<u8>, ApiError> {
-        codec::encode(&self.to_wire())
+    pub fn encode_result(&self, feature_level: u32) -> Result<SecretBytes, ApiError> {
+        self.to_wire().to_bytes(feature_level)
     }
 
     /// Decodes a response from [`Response::encode_result`].
     pub fn decode_result(id: RequestId, bytes: &[u8]) -> Result<Self, ApiError> {
-        Self::from_wire(id, codec::decode(bytes)?)
+        Self::from_wire(id, WireResult::from_bytes(bytes)?)
     }
 
     fn to_wire(&self) -> WireResult {
-        match &self.result {
-            Ok(body) => Ok(encode_body(body)),
-            Err(error) => Err(error.clone()),
-        }
+        WireResult(self.result.as_ref().map(encode_body).map_err(Clone::clone))
     }
 
     fn from_wire(id: RequestId, wire: WireResult) -> Result<Self, ApiError> {
-        let result = match wire {
+        let result = match wire.0 {
             Ok(body) => Ok(decode_body(body)?),
             Err(error) => Err(error),
         };
@@ -412,7 +416,7 @@ impl Response {
 
 fn encode_body(body: &ResponseBody) -> WireBody {
     let logical = |logical: &Logical| WireLogical {
-        data: logical.data.as_ref().map(map_to_text),
+        data: logical.data.as_ref().map(map_to_text).map(SecretString::new),
         also_top_level: logical.also_top_level,
         lease_duration_s: logical.lease_duration_s,
         warnings: logical.warnings.clone(),
@@ -427,7 +431,7 @@ fn encode_body(body: &ResponseBody) -> WireBody {
         ResponseBody::Logical(inner) => WireBody::Logical(logical(inner)),
         ResponseBody::NotFound(inner) => WireBody::NotFound(logical(inner)),
         ResponseBody::KvVersion(secret) => WireBody::Logical(WireLogical {
-            data: Some(secret.to_text()),
+            data: Some(SecretString::new(secret.to_text())),
             also_top_level: false,
             lease_duration_s: 0,
             warnings: secret.warnings.clone(),
@@ -450,7 +454,7 @@ fn encode_body(body: &ResponseBody) -> WireBody {
 fn decode_body(body: WireBody) -> Result<ResponseBody, ApiError> {
     let logical = |logical: WireLogical| -> Result<Logical, ApiError> {
         Ok(Logical {
-            data: logical.data.map(|text| text_to_map(&text)).transpose()?,
+            data: logical.data.map(|text| text_to_map(text.expose())).transpose()?,
             also_top_level: logical.also_top_level,
             lease_duration_s: logical.lease_duration_s,
             warnings: logical.warnings,
@@ -492,7 +496,7 @@ mod tests {
 
     fn round_trip(result: Result<ResponseBody, ApiError>) {
         let response = Response { id: RequestId([7; 16]), result };
-        assert_eq!(Response::decode(&response.encode().unwrap()), Ok(response));
+        assert_eq!(Response::decode(&response.encode(1).unwrap()), Ok(response));
     }
 
     #[test]
@@ -523,8 +527,8 @@ mod tests {
     #[test]
     fn other_format_versions_are_refused() {
         let mut bytes =
-            Response { id: RequestId([0; 16]), result: Ok(ResponseBody::NoContent) }.encode().unwrap();
-        bytes[0] = 2;
+            Response { id: RequestId([0; 16]), result: Ok(ResponseBody::NoContent) }.encode(1).unwrap();
+        bytes.as_mut()[0] = 2;
         assert!(Response::decode(&bytes).is_err());
     }
 }

@@ -10,7 +10,7 @@ use crate::{
     logical::error::ApiError,
     state::{
         record_cache::RecordCache,
-        transaction::{Transaction, kind, record_key},
+        transaction::{Transaction, record_key},
     },
     token::TokenRecord,
 };
@@ -43,7 +43,7 @@ struct CachedAcl {
 /// Cache of parsed policies and of the ACLs that are merged from them.
 /// Each entry is valid for one version of its record.
 pub struct PolicyCache {
-    epoch: RecordCache<u64>,
+    epoch: RecordCache<store::PolicyEpoch>,
     acls: Cache<AclKey, Arc<CachedAcl>>,
     policies: Cache<String, (Version, Arc<Policy>)>,
 }
@@ -51,7 +51,7 @@ pub struct PolicyCache {
 impl Default for PolicyCache {
     fn default() -> Self {
         Self {
-            epoch: RecordCache::new(&EPOCH_PATH, kind::POLICY_EPOCH),
+            epoch: RecordCache::new(&EPOCH_PATH),
             acls: Cache::new(MAX_BYTES),
             policies: Cache::new(MAX_BYTES),
         }

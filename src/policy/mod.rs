@@ -23,5 +23,7 @@ pub use acl::{Acl, AclDecision, AclRequest, Reason};
 pub use cache::{EPOCH_PATH, PolicyCache};
 pub use param::{FORMER_NAMES, ParamValue};
 pub use parse::{Capability, CapabilitySet, Policy, PolicyError, Rule};
+#[cfg(test)]
+pub(crate) use store::PolicyText;
 pub use store::exists;
-pub(crate) use store::handle_policies;
+pub(crate) use store::{PolicyEpoch, handle_policies};

@@ -12,16 +12,13 @@ use zeroize::Zeroizing;
 use crate::{barrier::MountId, config::hcl, secret::fill_random};
 use crate::{
     logical::{
-        codec,
         error::ApiError,
         fields::Fields,
+        record::record,
         request::{Operation, Request},
         response::ResponseBody,
     },
-    state::{
-        blocking::blocking_if,
-        transaction::{Transaction, kind},
-    },
+    state::{blocking::blocking_if, transaction::Transaction},
 };
 
 /// Permitted lengths of a password, as in Vault.
@@ -48,6 +45,11 @@ struct PasswordPolicy {
     length: usize,
     rules: Vec<Charset>,
 }
+
+/// The stored text of a password policy.
+#[derive(Encode, Decode)]
+struct PasswordPolicyText(String);
+record!(PasswordPolicyText, PASSWORD_POLICY);
 
 impl PasswordPolicy {
     fn parse(text: &str) -> Result<Self, String> {
@@ -198,8 +200,7 @@ pub(crate) fn handle_password_policies(
     if name.contains('/') {
         return Err(ApiError::UnsupportedPath { authenticated: true });
     }
-    let stored = txn.get(MountId::VAULT, &["password-policy", name], kind::PASSWORD_POLICY)?;
-    let stored: Option<String> = stored.map(|bytes| codec::decode(&bytes)).transpose()?;
+    let stored = txn.load(&["password-policy", name])?.map(|PasswordPolicyText(text)| text);
     let one = |field: &str, text: String| {
         ResponseBody::data(Map::from_iter([(field.to_owned(), Value::from(text))]))
     };
@@ -221,12 +222,7 @@ pub(crate) fn handle_password_policies(
                 .map_err(|why| ApiError::invalid(format!("failed to parse policy: {why}")))?;
             // Refuses rules that no password can satisfy.
             policy.generate()?;
-            txn.put(
-                MountId::VAULT,
-                &["password-policy", name],
-                kind::PASSWORD_POLICY,
-                codec::encode(&text)?,
-            )?;
+            txn.store(&["password-policy", name], &PasswordPolicyText(text))?;
             Ok(ResponseBody::NoContent)
         }
         (Operation::Delete, false) => {

@@ -1,19 +1,20 @@
 //! Stores the texts of ACL policies, and handles `sys/policies/acl` and `sys/policy`.
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use bincode::{Decode, Encode};
 use serde_json::{Map, Value};
 
 use super::{builtin, cache::EPOCH_PATH, parse::Policy};
 use crate::{
     barrier::MountId,
     logical::{
-        codec,
         error::ApiError,
         fields::Fields,
+        record::record,
         request::{Operation, Request},
         response::ResponseBody,
     },
-    state::transaction::{Transaction, kind},
+    state::transaction::Transaction,
 };
 
 const ROOT: &str = "root";
@@ -24,6 +25,16 @@ const CONTROL_GROUP: &str = "control-group";
 /// Maximum length of a policy name in bytes.
 const MAX_NAME_BYTES: usize = 512;
 
+/// The stored text of an ACL policy.
+#[derive(Encode, Decode)]
+pub(crate) struct PolicyText(pub String);
+record!(PolicyText, POLICY);
+
+/// The record at [`EPOCH_PATH`]. Only its version in the state counts, not its value.
+#[derive(Default, Encode, Decode)]
+pub(crate) struct PolicyEpoch(u64);
+record!(PolicyEpoch, POLICY_EPOCH);
+
 /// Returns the text of a policy, or `None` if it does not exist.
 fn text(name: &str, txn: &mut Transaction) -> Result<Option<String>, ApiError> {
     match name {
@@ -31,9 +42,8 @@ fn text(name: &str, txn: &mut Transaction) -> Result<Option<String>, ApiError> {
         RESPONSE_WRAPPING => return Ok(Some(builtin::RESPONSE_WRAPPING.to_owned())),
         _ => {}
     }
-    let stored = txn.get(MountId::VAULT, &["policy", name], kind::POLICY)?;
-    match stored {
-        Some(bytes) => codec::decode(&bytes).map(Some),
+    match txn.load(&["policy", name])? {
+        Some(PolicyText(text)) => Ok(Some(text)),
         None if name == DEFAULT => Ok(Some(builtin::DEFAULT.to_owned())),
         None => Ok(None),
     }
@@ -121,7 +131,7 @@ fn write(name: &str, fields: &Fields<'_>, txn: &mut Transaction) -> Result<Vec<S
     let text = decoded.unwrap_or(sent);
     let read = Policy::parse(name, &text).and_then(|policy| policy.check_new().map(|()| policy.warnings()));
     let warnings = read.map_err(|error| ApiError::invalid(error.to_string()))?;
-    txn.put(MountId::VAULT, &["policy", name], kind::POLICY, codec::encode(&text)?)?;
+    txn.store(&["policy", name], &PolicyText(text))?;
     touch_epoch(txn)?;
     Ok(warnings)
 }
@@ -134,7 +144,7 @@ fn delete(name: &str, txn: &mut Transaction) -> Result<(), ApiError> {
         DEFAULT => return Err(ApiError::invalid("cannot delete default policy")),
         _ => {}
     }
-    if txn.get(MountId::VAULT, &["policy", name], kind::POLICY)?.is_some() {
+    if txn.load::<PolicyText>(&["policy", name])?.is_some() {
         txn.delete(MountId::VAULT, &["policy", name])?;
         touch_epoch(txn)?;
     }
@@ -145,5 +155,5 @@ fn delete(name: &str, txn: &mut Transaction) -> Result<(), ApiError> {
 ///
 /// The record is not read, so that changes of different policies do not conflict.
 fn touch_epoch(txn: &mut Transaction) -> Result<(), ApiError> {
-    txn.put(MountId::VAULT, &EPOCH_PATH, kind::POLICY_EPOCH, codec::encode(&0_u64)?)
+    txn.store(&EPOCH_PATH, &PolicyEpoch::default())
 }

@@ -21,16 +21,16 @@ use super::{
 use crate::{
     barrier::MountId,
     logical::{
-        codec,
         error::ApiError,
         fields::Fields,
+        record::record,
         request::{Operation, Request},
         response::ResponseBody,
     },
     secret::random_array,
     state::{
         mounts::MountTable,
-        transaction::{Transaction, kind, record_key},
+        transaction::{Transaction, record_key},
     },
     token::{TokenHash, TokenRecord, TokenType},
 };
@@ -54,6 +54,7 @@ pub struct LeaseQuotas {
     /// Whether every existing token is counted by the quota that applies to it.
     pub(crate) up_to_date: bool,
 }
+record!(LeaseQuotas, LEASE_QUOTAS);
 
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 /// A lease count quota: limits the number of tokens, for example those of one auth method.
@@ -66,12 +67,11 @@ pub(crate) struct LeaseQuota {
 
 impl LeaseQuotas {
     fn load(txn: &mut Transaction) -> Result<Option<Self>, ApiError> {
-        let stored = txn.get(MountId::VAULT, &LEASE_QUOTAS_PATH, kind::LEASE_QUOTAS)?;
-        stored.map(|bytes| codec::decode(&bytes)).transpose()
+        txn.load(&LEASE_QUOTAS_PATH)
     }
 
     pub(crate) fn store(&self, txn: &mut Transaction) -> Result<(), ApiError> {
-        txn.put(MountId::VAULT, &LEASE_QUOTAS_PATH, kind::LEASE_QUOTAS, codec::encode(self)?)
+        txn.store(&LEASE_QUOTAS_PATH, self)
     }
 
     /// Returns the same quotas with new ids, because a restore has replaced the state.

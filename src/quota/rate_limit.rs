@@ -13,19 +13,15 @@ use super::{
     scope::{Scope, most_specific},
 };
 use crate::{
-    barrier::MountId,
     logical::{
         client_address::ip,
-        codec,
         error::ApiError,
         fields::Fields,
+        record::record,
         request::{Operation, Request},
         response::ResponseBody,
     },
-    state::{
-        mounts::MountTable,
-        transaction::{Transaction, kind},
-    },
+    state::{mounts::MountTable, transaction::Transaction},
 };
 
 /// Storage path of the record with all rate limit quotas ([`RateLimits`]).
@@ -63,6 +59,7 @@ pub struct RateLimits {
     /// Whether responses have the headers `x-ratelimit-*`.
     headers: bool,
 }
+record!(RateLimits, RATE_LIMITS);
 
 #[derive(Debug, Clone, PartialEq, Encode, Decode)]
 struct RateLimit {
@@ -82,12 +79,11 @@ impl Default for RateLimits {
 
 impl RateLimits {
     fn load(txn: &mut Transaction) -> Result<Self, ApiError> {
-        let stored = txn.get(MountId::VAULT, &RATE_LIMITS_PATH, kind::RATE_LIMITS)?;
-        Ok(stored.map(|bytes| codec::decode(&bytes)).transpose()?.unwrap_or_default())
+        Ok(txn.load(&RATE_LIMITS_PATH)?.unwrap_or_default())
     }
 
     fn store(&self, txn: &mut Transaction) -> Result<(), ApiError> {
-        txn.put(MountId::VAULT, &RATE_LIMITS_PATH, kind::RATE_LIMITS, codec::encode(self)?)
+        txn.store(&RATE_LIMITS_PATH, self)
     }
 
     /// Whether requests to `path` are exempt from all rate limits.

@@ -14,10 +14,13 @@ use super::{
 };
 use crate::{
     barrier::MountId,
-    logical::error::ApiError,
+    logical::{
+        error::ApiError,
+        record::{Record as _, kind},
+    },
     state::{
         mounts::MountTable,
-        transaction::{Transaction, kind, storage_error},
+        transaction::{Transaction, storage_error},
     },
     token::TokenRecord,
 };
@@ -145,7 +148,7 @@ fn assign_token(
     let bytes = barrier
         .open_value(kind::TOKEN, key.as_bytes(), &found.value)
         .map_err(|error| ApiError::internal("decrypting a token record", &error))?;
-    let mut record = TokenRecord::decode(&bytes)?;
+    let mut record = TokenRecord::from_bytes(&bytes)?;
     let quota = if record.revoked { None } else { quotas.quota_for(&record, mounts) };
     if record.quota == quota {
         return Ok(false);
@@ -165,6 +168,6 @@ fn assign_token(
         txn.put(MountId::VAULT, &[&path[0], &path[1], &path[2]], kind::COUNTED, vec![1])?;
     }
     record.quota = quota;
-    txn.put(MountId::VAULT, &["token", name], kind::TOKEN, record.encode()?)?;
+    txn.store(&["token", name], &record)?;
     Ok(true)
 }

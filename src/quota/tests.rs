@@ -15,7 +15,7 @@ use crate::{
         Progress,
         test_replica::{Fault, TestNode, cluster, leader, logical, request},
     },
-    logical::{codec, error::ApiError, request::Operation, response::ResponseBody},
+    logical::{error::ApiError, record::Record, request::Operation, response::ResponseBody},
     state::{
         mounts::MountTable,
         transaction::{Transaction, kind, seal_record},
@@ -306,7 +306,7 @@ async fn tokens_are_counted_again_after_a_restore() {
         seal_record(&unsealed.barrier, MountId::VAULT, path, kind, value).unwrap()
     };
     node.replica.shared.apply_writes(vec![
-        seal(&["lease-quotas"], kind::LEASE_QUOTAS, &codec::encode(&restored).unwrap()),
+        seal(&["lease-quotas"], kind::LEASE_QUOTAS, &restored.to_bytes(1).unwrap()),
         seal(&ended, kind::COUNTED, &[1]),
     ]);
     assert_eq!(counter(&node, "all").await, 4);

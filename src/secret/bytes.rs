@@ -44,6 +44,12 @@ impl Deref for SecretBytes {
     }
 }
 
+impl AsRef<[u8]> for SecretBytes {
+    fn as_ref(&self) -> &[u8] {
+        &self.0
+    }
+}
+
 impl AsMut<[u8]> for SecretBytes {
     fn as_mut(&mut self) -> &mut [u8] {
         &mut self.0

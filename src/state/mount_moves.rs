@@ -2,13 +2,10 @@
 
 use bincode::{Decode, Encode};
 
-use super::transaction::{Transaction, kind};
-use crate::{
-    barrier::MountId,
-    logical::{codec, error::ApiError},
-};
+use super::transaction::Transaction;
+use crate::logical::{error::ApiError, record::record};
 
-/// Path of the list below [`MountId::VAULT`].
+/// Path of the list among the records of the vault.
 const MOVES_PATH: [&str; 1] = ["mount-moves"];
 const MAX_MOVES: usize = 32;
 
@@ -23,11 +20,14 @@ pub struct MountMove {
     pub to: String,
 }
 
+#[derive(Default, Encode, Decode)]
+struct MountMoves(Vec<MountMove>);
+record!(MountMoves, MOUNT_MOVES);
+
 impl MountMove {
     /// Returns the latest moves, oldest first.
     pub fn load_all(txn: &mut Transaction) -> Result<Vec<Self>, ApiError> {
-        let bytes = txn.get(MountId::VAULT, &MOVES_PATH, kind::MOUNT_MOVES)?;
-        bytes.map_or(Ok(Vec::new()), |bytes| codec::decode(&bytes))
+        Ok(txn.load::<MountMoves>(&MOVES_PATH)?.unwrap_or_default().0)
     }
 
     /// Appends this move to the stored list, and removes the oldest if the list is full.
@@ -36,6 +36,6 @@ impl MountMove {
         moves.push(self);
         let excess = moves.len().saturating_sub(MAX_MOVES);
         moves.drain(..excess);
-        txn.put(MountId::VAULT, &MOVES_PATH, kind::MOUNT_MOVES, codec::encode(&moves)?)
+        txn.store(&MOVES_PATH, &MountMoves(moves))
     }
 }

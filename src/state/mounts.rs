@@ -8,13 +8,10 @@ use std::{collections::BTreeMap, sync::Arc};
 use bincode::{Decode, Encode};
 use serde_json::{Map, Value, json};
 
-use super::{
-    record_cache::RecordCache,
-    transaction::{Transaction, kind},
-};
+use super::{record_cache::RecordCache, transaction::Transaction};
 use crate::{
     barrier::{Barrier, MountId},
-    logical::{codec, error::ApiError, request::new_request_id},
+    logical::{error::ApiError, record::record, request::new_request_id},
     secret::random_array,
 };
 
@@ -116,6 +113,7 @@ pub struct MountTable {
     /// Ids of deleted mounts whose records the garbage collection still has to delete.
     pub deleted: Vec<MountId>,
 }
+record!(MountTable, MOUNTS);
 
 impl MountEntry {
     /// Creates a mount with default settings, a new id and a new accessor.
@@ -424,20 +422,12 @@ impl MountTable {
 
     /// Reads the mount table in a transaction.
     pub fn load(txn: &mut Transaction) -> Result<Self, ApiError> {
-        let bytes = txn
-            .get(MountId::VAULT, &MOUNTS_PATH, kind::MOUNTS)?
-            .ok_or_else(|| ApiError::internal("reading the mount table", &"there is none"))?;
-        codec::decode(&bytes)
+        txn.load(&MOUNTS_PATH)?.ok_or_else(|| ApiError::internal("reading the mount table", &"there is none"))
     }
 
     /// Writes the mount table in a transaction.
     pub fn store(&self, txn: &mut Transaction) -> Result<(), ApiError> {
-        txn.put(MountId::VAULT, &MOUNTS_PATH, kind::MOUNTS, self.encode()?)
-    }
-
-    /// Encodes the mount table. The result is not encrypted yet.
-    pub fn encode(&self) -> Result<Vec<u8>, ApiError> {
-        codec::encode(self)
+        txn.store(&MOUNTS_PATH, self)
     }
 }
 
@@ -453,7 +443,7 @@ impl RecordCache<MountTable> {
 
 impl Default for MountCache {
     fn default() -> Self {
-        Self::new(&MOUNTS_PATH, kind::MOUNTS)
+        Self::new(&MOUNTS_PATH)
     }
 }
 

@@ -2,18 +2,16 @@
 
 use std::sync::Arc;
 
-use bincode::Decode;
 use keystead_storage::{RecordKey, Version};
 use parking_lot::Mutex;
 
 use super::transaction::{Transaction, record_key};
-use crate::barrier::{Barrier, MountId, RecordType};
-use crate::logical::{codec, error::ApiError};
+use crate::barrier::{Barrier, MountId};
+use crate::logical::{error::ApiError, record::Record};
 
 /// Cache of one decoded record of the vault, given by its path below [`MountId::VAULT`].
 pub struct RecordCache<T> {
     path: &'static [&'static str],
-    kind: RecordType,
     inner: Mutex<CacheState<T>>,
 }
 
@@ -30,10 +28,10 @@ struct Cached<T> {
     value: Option<Arc<T>>,
 }
 
-impl<T: Decode<()>> RecordCache<T> {
+impl<T: Record> RecordCache<T> {
     /// Creates an empty cache for the record at `path`.
-    pub fn new(path: &'static [&'static str], kind: RecordType) -> Self {
-        Self { path, kind, inner: Mutex::new(CacheState { epoch: 0, entry: None }) }
+    pub fn new(path: &'static [&'static str]) -> Self {
+        Self { path, inner: Mutex::new(CacheState { epoch: 0, entry: None }) }
     }
 
     /// Returns the cached record, or reads it. The commit of `txn` fails if the record changes.
@@ -66,11 +64,11 @@ impl<T: Decode<()>> RecordCache<T> {
             }
             state.epoch
         };
-        let found = txn.get_versioned(MountId::VAULT, self.path, self.kind)?;
+        let found = txn.get_versioned(MountId::VAULT, self.path, T::KIND)?;
         let (value, version) = match found {
             // The transaction has written it, so other requests must not see it yet.
-            Some((bytes, None)) => return Ok((Some(Arc::new(codec::decode::<T>(&bytes)?)), None)),
-            Some((bytes, version)) => (Some(Arc::new(codec::decode::<T>(&bytes)?)), version),
+            Some((bytes, None)) => return Ok((Some(Arc::new(T::from_bytes(&bytes)?)), None)),
+            Some((bytes, version)) => (Some(Arc::new(T::from_bytes(&bytes)?)), version),
             None => (None, None),
         };
         let key = record_key(barrier, MountId::VAULT, self.path)?;

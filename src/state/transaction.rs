@@ -13,6 +13,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use keystead_raft::{Consensus, OLDEST_LEVEL};
 use keystead_storage::{
     Check, Child, EncryptedState, FolderKey, RecordKey, RequestId, Safety, StorageError, Txn, Version, Write,
 };
@@ -22,9 +23,10 @@ use super::{
     fair_queue::{FairQueue, Permit},
     preparation::{Preparation, Prepared},
 };
+pub use crate::logical::record::kind;
 use crate::{
     barrier::{Barrier, MountId, RecordType},
-    logical::{error::ApiError, page::Page, response::Response},
+    logical::{error::ApiError, page::Page, record::Record, response::Response},
     secret::SecretBytes,
 };
 
@@ -38,93 +40,6 @@ const MAX_LISTED: usize = 1_000_000;
 const LONG_LISTING: usize = 4_000;
 /// Limits long listings to two at a time. The longest takes about 200 MB of memory.
 static LONG_LISTINGS: LazyLock<Arc<FairQueue>> = LazyLock::new(|| FairQueue::new(2));
-
-/// Types of encrypted records. The number is authenticated with the record.
-/// Never reuse one for another type.
-pub mod kind {
-    use crate::barrier::RecordType;
-
-    macro_rules! kinds {
-        ($($(#[$doc:meta])+ $name:ident = $number:literal,)+) => {
-            $($(#[$doc])+ pub const $name: RecordType = RecordType($number);)+
-            /// All record types.
-            pub const ALL: &[RecordType] = &[$($name),+];
-        };
-    }
-
-    kinds! {
-        /// Response to a write, kept for a client that repeats the request.
-        RESPONSE = 1,
-        /// Mount table.
-        MOUNTS = 2,
-        /// Token.
-        TOKEN = 3,
-        /// Latest moves of mounts.
-        MOUNT_MOVES = 4,
-        /// Cluster CA.
-        CLUSTER_CA = 5,
-        /// Schedule for rotations of the barrier key.
-        ROTATION = 6,
-        /// Barrier key term under which all records are sealed.
-        SEALED_UNDER = 7,
-        /// Encrypted key shares of a rekey, for their holders.
-        SHARE_BACKUP = 8,
-        /// Schedule of automatic snapshots.
-        SNAPSHOT_AUTO = 9,
-        /// Results of the latest automatic snapshots of a schedule.
-        SNAPSHOT_AUTO_STATUS = 10,
-        /// Hash of the token that an accessor belongs to.
-        ACCESSOR = 11,
-        /// Entry of the expiry index: a lease or record that expires in a certain minute.
-        DUE = 12,
-        /// Lease.
-        LEASE = 13,
-        /// Link from a token to one that it created.
-        TOKEN_CHILD = 14,
-        /// Token role.
-        TOKEN_ROLE = 15,
-        /// Secret of KV version 1. `snapshot inspect` counts secrets by these types.
-        KV1 = 16,
-        /// Configuration of a KV version 2 mount.
-        KV2_CONFIG = 17,
-        /// Metadata of a KV version 2 key.
-        KV2_META = 18,
-        /// One version of a KV version 2 secret.
-        KV2_VERSION = 19,
-        /// Deleted versions of KV version 2 that the garbage collection still has to delete.
-        KV2_GARBAGE = 20,
-        /// Record of any other engine or auth method. Its path says what it is.
-        ENGINE = 21,
-        /// Wrapped response.
-        WRAPPED = 22,
-        /// Revoked token whose children and leases the garbage collection still has to revoke.
-        TOKEN_GONE = 23,
-        /// Path prefixes whose leases were revoked.
-        REVOCATIONS = 24,
-        /// Batch token. It is sealed but not stored.
-        BATCH_TOKEN = 25,
-        /// ACL policy.
-        POLICY = 26,
-        /// Record that every change of a policy writes.
-        POLICY_EPOCH = 27,
-        /// Enabled audit devices, or the key of a disabled one.
-        AUDIT = 31,
-        /// Progress of the hash chains of an audit device on one node.
-        AUDIT_HEAD = 32,
-        /// Password policy.
-        PASSWORD_POLICY = 38,
-        /// CORS settings.
-        CORS = 39,
-        /// Allow list of client addresses.
-        ALLOW_LIST = 50,
-        /// Rate limit quotas.
-        RATE_LIMITS = 51,
-        /// Lease count quotas.
-        LEASE_QUOTAS = 52,
-        /// Link from a lease count quota to a token that it counts.
-        COUNTED = 53,
-    }
-}
 
 /// An entry of a folder listing: the name of a record or of a subfolder.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -203,6 +118,7 @@ pub struct Transaction {
     barrier: Arc<Barrier>,
     state: Arc<dyn EncryptedState>,
     now_ms: u64,
+    feature_level: u32,
     start_index: u64,
     /// The records that were read, with their versions. `None` if there was no record.
     records: BTreeMap<RecordKey, Option<Version>>,
@@ -224,7 +140,18 @@ pub struct Transaction {
 }
 
 impl Transaction {
-    /// Creates a transaction at cluster time `now_ms` (milliseconds since the Unix epoch).
+    /// Begins a transaction on the state of a replica, at its cluster time and feature level.
+    pub fn begin(barrier: &Arc<Barrier>, replica: &dyn Consensus) -> Self {
+        Self::begin_at(barrier, replica, replica.cluster_time_ms())
+    }
+
+    /// Like [`begin`](Self::begin), at cluster time `now_ms` (milliseconds since the Unix epoch).
+    pub fn begin_at(barrier: &Arc<Barrier>, replica: &dyn Consensus, now_ms: u64) -> Self {
+        let feature_level = replica.feature_level();
+        Self { feature_level, ..Self::new(Arc::clone(barrier), replica.state(), now_ms) }
+    }
+
+    /// Creates a transaction without a replica. It assumes the lowest supported feature level.
     pub fn new(barrier: Arc<Barrier>, state: Arc<dyn EncryptedState>, now_ms: u64) -> Self {
         // Taken before the first read: see `reads_are_consistent`.
         let start_index = state.applied().log_id.map_or(0, |id| id.index);
@@ -232,6 +159,7 @@ impl Transaction {
             barrier,
             state,
             now_ms,
+            feature_level: OLDEST_LEVEL,
             start_index,
             records: BTreeMap::new(),
             may_have_read_newer: false,
@@ -330,6 +258,23 @@ impl Transaction {
     /// Tokens and leases expire by it.
     pub fn now_ms(&self) -> u64 {
         self.now_ms
+    }
+
+    /// Feature level of the cluster: what all its members can read. It never falls.
+    pub fn feature_level(&self) -> u32 {
+        self.feature_level
+    }
+
+    /// Reads and decodes a record of the vault itself, below [`MountId::VAULT`].
+    pub fn load<T: Record>(&mut self, path: &[impl AsRef<str>]) -> Result<Option<T>, ApiError> {
+        let path: Vec<&str> = path.iter().map(AsRef::as_ref).collect();
+        self.get(MountId::VAULT, &path, T::KIND)?.map(|bytes| T::from_bytes(&bytes)).transpose()
+    }
+
+    /// Writes a record of the vault itself, in a version that all members can read.
+    pub fn store<T: Record>(&mut self, path: &[impl AsRef<str>], record: &T) -> Result<(), ApiError> {
+        let path: Vec<&str> = path.iter().map(AsRef::as_ref).collect();
+        self.put(MountId::VAULT, &path, T::KIND, record.to_bytes(self.feature_level)?)
     }
 
     /// Reads and decrypts a record. Earlier writes of this transaction are visible.
@@ -649,7 +594,9 @@ impl Transaction {
         BARRIER.puts.increment((self.writes.len() - deletes) as u64);
         BARRIER.deletes.increment(deletes as u64);
         let checks = self.checks();
-        let response = seal_response(&self.barrier, id, response)?;
+        let response = response.encode_result(self.feature_level)?;
+        // The request id is authenticated, so the response can only be decrypted for this request.
+        let response = Bytes::from(self.barrier.seal_value(kind::RESPONSE, &id.0, &response));
         let barrier = &self.barrier;
         let writes = self
             .writes
@@ -703,7 +650,13 @@ pub fn record_key(barrier: &Barrier, mount: MountId, path: &[&str]) -> Result<Re
     RecordKey::parse(bytes).map_err(|error| ApiError::invalid(error.to_string()))
 }
 
-/// Encrypts one record outside of a transaction. Used for the first records of a vault.
+/// Encodes and encrypts a record of the vault itself outside of a transaction.
+/// It gets a version that every supported release can read.
+pub fn seal_vault_record<T: Record>(barrier: &Barrier, path: &[&str], record: &T) -> Result<Write, ApiError> {
+    seal_record(barrier, MountId::VAULT, path, T::KIND, &record.to_bytes(OLDEST_LEVEL)?)
+}
+
+/// Encrypts one record outside of a transaction.
 pub fn seal_record(
     barrier: &Barrier,
     mount: MountId,
@@ -735,13 +688,6 @@ pub fn open_any(barrier: &Barrier, key: &[u8], sealed: &[u8]) -> Option<(RecordT
     kinds.find_map(|kind| barrier.open_value(*kind, key, sealed).ok().map(|value| (*kind, value)))
 }
 
-/// Encrypts a response that is stored for deduplication.
-/// The request id is authenticated, so the response can only be decrypted for this request.
-fn seal_response(barrier: &Barrier, id: RequestId, response: &Response) -> Result<Bytes, ApiError> {
-    let plain = SecretBytes::from(response.encode_result()?);
-    Ok(Bytes::from(barrier.seal_value(kind::RESPONSE, &id.0, &plain)))
-}
-
 /// Decrypts a response that was stored for a client that repeats the request.
 pub fn open_response(barrier: &Barrier, id: RequestId, sealed: &[u8]) -> Result<Response, ApiError> {
     let plain = barrier
@@ -753,15 +699,4 @@ pub fn open_response(barrier: &Barrier, id: RequestId, sealed: &[u8]) -> Result<
 /// Converts a storage error to the error for the client.
 pub fn storage_error(error: &StorageError) -> ApiError {
     ApiError::internal("reading the state", error)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::kind;
-
-    #[test]
-    fn record_types_have_different_numbers() {
-        let numbers: std::collections::BTreeSet<u8> = kind::ALL.iter().map(|kind| kind.0).collect();
-        assert_eq!(numbers.len(), kind::ALL.len());
-    }
 }

@@ -5,7 +5,14 @@
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 
 use super::TokenRecord;
-use crate::{barrier::Barrier, logical::error::ApiError, secret::SecretString, state::transaction::kind};
+use crate::{
+    barrier::Barrier,
+    logical::{
+        error::ApiError,
+        record::{Record, kind},
+    },
+    secret::SecretString,
+};
 
 const PREFIX: &str = "hvb.";
 /// The associated data in place of a path, which a batch token does not have.
@@ -17,8 +24,12 @@ pub(crate) fn is_batch_token(token: &SecretString) -> bool {
 }
 
 /// Creates a batch token: the encrypted record is the token itself, and nothing is stored.
-pub(crate) fn seal(record: &TokenRecord, barrier: &Barrier) -> Result<SecretString, ApiError> {
-    let sealed = barrier.seal_value(kind::BATCH_TOKEN, CONTEXT, &record.encode()?);
+pub(crate) fn seal(
+    record: &TokenRecord,
+    barrier: &Barrier,
+    feature_level: u32,
+) -> Result<SecretString, ApiError> {
+    let sealed = barrier.seal_value(kind::BATCH_TOKEN, CONTEXT, &record.to_bytes(feature_level)?);
     Ok(SecretString::new(format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(sealed))))
 }
 
@@ -29,5 +40,5 @@ pub(crate) fn open(token: &SecretString, barrier: &Barrier) -> Option<TokenRecor
     }
     let sealed = URL_SAFE_NO_PAD.decode(token.expose().strip_prefix(PREFIX)?).ok()?;
     let plain = barrier.open_value(kind::BATCH_TOKEN, CONTEXT, &sealed).ok()?;
-    TokenRecord::decode(&plain).ok()
+    TokenRecord::from_bytes(&plain).ok()
 }

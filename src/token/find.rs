@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use super::{TokenHash, TokenRecord, batch, cache::CachedToken, path_of, token_hash};
+use super::{AccessorTarget, TokenHash, TokenRecord, batch, cache::CachedToken, path_of, token_hash};
 use crate::{
     barrier::MountId,
-    logical::{codec, error::ApiError},
+    logical::{error::ApiError, record::Record},
     secret::SecretString,
-    state::transaction::{Transaction, kind, record_key},
+    state::transaction::{Transaction, record_key},
     token::Unsealed,
 };
 
@@ -48,10 +48,10 @@ pub(crate) fn find_by_hash(
     }
     let path = path_of(hash);
     let path: Vec<&str> = path.iter().map(String::as_str).collect();
-    let Some((bytes, version)) = txn.get_versioned(MountId::VAULT, &path, kind::TOKEN)? else {
+    let Some((bytes, version)) = txn.get_versioned(MountId::VAULT, &path, TokenRecord::KIND)? else {
         return Ok(None);
     };
-    let token = Arc::new(TokenRecord::decode(&bytes)?);
+    let token = Arc::new(TokenRecord::from_bytes(&bytes)?);
     if let Some(version) = version {
         let key = Arc::new(record_key(&unsealed.barrier, MountId::VAULT, &path)?);
         let known = CachedToken { key, version, token: Arc::clone(&token) };
@@ -100,6 +100,5 @@ pub(crate) fn hash_by_accessor(accessor: &str, txn: &mut Transaction) -> Result<
     {
         return Ok(None);
     }
-    let found = txn.get(MountId::VAULT, &["accessor", accessor], kind::ACCESSOR)?;
-    found.map(|bytes| codec::decode(&bytes)).transpose()
+    Ok(txn.load(&["accessor", accessor])?.map(|AccessorTarget(hash)| hash))
 }

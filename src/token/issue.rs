@@ -2,17 +2,22 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{TokenHash, TokenRecord, TokenType, batch, path_of, random_base62, random_token, token_hash};
+use super::{
+    AccessorTarget, TokenHash, TokenRecord, TokenType, batch, path_of, random_base62, random_token,
+    token_hash,
+};
 use crate::{
     barrier::MountId,
-    lease,
-    logical::{error::ApiError, response::Auth, time::short_duration},
-    quota::lease_count::counted_path,
-    secret::SecretString,
-    state::{
-        mounts::LeaseLimits,
-        transaction::{Transaction, kind},
+    lease::{self, DueLease, Lease},
+    logical::{
+        error::ApiError,
+        record::{Record, kind},
+        response::Auth,
+        time::short_duration,
     },
+    quota::lease_count::counted_path,
+    secret::{SecretBytes, SecretString},
+    state::{mounts::LeaseLimits, transaction::Transaction},
     token::Unsealed,
 };
 
@@ -188,7 +193,7 @@ pub fn issue(
     };
     record.quota = unsealed.leases.check(&record, txn)?;
     let token = if batch {
-        batch::seal(&record, &unsealed.barrier)?
+        batch::seal(&record, &unsealed.barrier, txn.feature_level())?
     } else {
         let chosen = request.id.is_some();
         let token = request.id.unwrap_or_else(random_token);
@@ -222,7 +227,7 @@ fn store(
             "the data of a revoked token with the same ID is still being deleted; try again".to_owned(),
         ));
     }
-    for put in records(hash, record)? {
+    for put in records(hash, record, txn.feature_level())? {
         put.store(txn)?;
     }
     Ok(())
@@ -232,10 +237,14 @@ fn store(
 pub(crate) struct TokenWrite {
     pub path: Vec<String>,
     pub kind: crate::barrier::RecordType,
-    pub value: Vec<u8>,
+    pub value: SecretBytes,
 }
 
 impl TokenWrite {
+    fn new<T: Record>(path: Vec<String>, record: &T, feature_level: u32) -> Result<Self, ApiError> {
+        Ok(Self { path, kind: T::KIND, value: record.to_bytes(feature_level)? })
+    }
+
     fn store(self, txn: &mut Transaction) -> Result<(), ApiError> {
         let path: Vec<&str> = self.path.iter().map(String::as_str).collect();
         txn.put(MountId::VAULT, &path, self.kind, self.value)
@@ -243,32 +252,30 @@ impl TokenWrite {
 }
 
 /// Returns all records of a service token: itself, accessor, lease, expiry and parent.
-pub(crate) fn records(hash: TokenHash, record: &TokenRecord) -> Result<Vec<TokenWrite>, ApiError> {
+/// They are encoded for a cluster at the feature level `level`.
+pub(crate) fn records(
+    hash: TokenHash,
+    record: &TokenRecord,
+    level: u32,
+) -> Result<Vec<TokenWrite>, ApiError> {
+    let lease_path = lease::path_below(&lease::token_lease_id(&record.path, &hash));
     let mut all = vec![
-        TokenWrite { path: path_of(hash).into(), kind: kind::TOKEN, value: record.encode()? },
-        TokenWrite {
-            path: vec!["accessor".to_owned(), record.accessor.clone()],
-            kind: kind::ACCESSOR,
-            value: crate::logical::codec::encode(&hash)?,
-        },
-        TokenWrite {
-            path: lease::path_below(&lease::token_lease_id(&record.path, &hash)),
-            kind: kind::LEASE,
-            value: lease::Lease::Token(hash).encode()?,
-        },
+        TokenWrite::new(path_of(hash).into(), record, level)?,
+        TokenWrite::new(vec!["accessor".to_owned(), record.accessor.clone()], &AccessorTarget(hash), level)?,
+        TokenWrite::new(lease_path, &Lease::Token(hash), level)?,
     ];
     if let Some(minute) = record.due_minute {
-        all.push(TokenWrite {
-            path: lease::due_path(minute, &hash),
-            kind: kind::DUE,
-            value: lease::Lease::Token(hash).encode()?,
-        });
+        all.push(TokenWrite::new(lease::due_path(minute, &hash), &DueLease(Lease::Token(hash)), level)?);
     }
     if let Some(quota) = record.quota {
-        all.push(TokenWrite { path: counted_path(quota, &hash), kind: kind::COUNTED, value: vec![1] });
+        all.push(TokenWrite { path: counted_path(quota, &hash), kind: kind::COUNTED, value: vec![1].into() });
     }
     if let Some(parent) = record.parent {
-        all.push(TokenWrite { path: child_path(&parent, &hash), kind: kind::TOKEN_CHILD, value: vec![1] });
+        all.push(TokenWrite {
+            path: child_path(&parent, &hash),
+            kind: kind::TOKEN_CHILD,
+            value: vec![1].into(),
+        });
     }
     Ok(all)
 }
@@ -390,11 +397,8 @@ pub(crate) fn store_renewed(
     {
         let old = lease::due_path(filed, &hash);
         txn.delete(MountId::VAULT, &[&old[0], &old[1], &old[2]])?;
-        let new = lease::due_path(minute, &hash);
-        let due = lease::Lease::Token(hash).encode()?;
-        txn.put(MountId::VAULT, &[&new[0], &new[1], &new[2]], kind::DUE, due)?;
+        txn.store(&lease::due_path(minute, &hash), &DueLease(Lease::Token(hash)))?;
         renewed.due_minute = Some(minute);
     }
-    let path = path_of(hash);
-    txn.put(MountId::VAULT, &[&path[0], &path[1]], kind::TOKEN, renewed.encode()?)
+    txn.store(&path_of(hash), &renewed)
 }

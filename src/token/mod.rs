@@ -44,7 +44,7 @@ use sha2::Sha256;
 use zeroize::ZeroizeOnDrop;
 
 use super::{
-    logical::{client_address::matches_cidrs, codec, error::ApiError},
+    logical::{client_address::matches_cidrs, record::record},
     quota::lease_count::{COUNTED, QuotaId},
 };
 use crate::{
@@ -138,6 +138,12 @@ pub struct TokenRecord {
     /// The lease count quota that counts the token.
     pub quota: Option<QuotaId>,
 }
+record!(TokenRecord, TOKEN);
+
+/// The record that leads from an accessor to its token.
+#[derive(Encode, Decode)]
+struct AccessorTarget(TokenHash);
+record!(AccessorTarget, ACCESSOR);
 
 impl TokenRecord {
     /// Creates the record of a root token that the server issues.
@@ -192,16 +198,6 @@ impl TokenRecord {
     /// Whether `bound_cidrs` permits the token to be used from this client address.
     pub fn admits(&self, client_address: &str) -> bool {
         matches_cidrs(&self.bound_cidrs, client_address)
-    }
-
-    /// Encodes the record.
-    pub fn encode(&self) -> Result<Vec<u8>, ApiError> {
-        codec::encode(self)
-    }
-
-    /// Decodes a record.
-    pub fn decode(bytes: &[u8]) -> Result<Self, ApiError> {
-        codec::decode(bytes)
     }
 }
 
@@ -279,6 +275,7 @@ pub(crate) fn random_base62(length: usize) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::logical::record::Record;
 
     #[test]
     fn tokens_have_the_format_of_vault() {
@@ -292,9 +289,9 @@ mod tests {
     #[test]
     fn records_are_encoded_and_damage_is_detected() {
         let record = TokenRecord::root(7);
-        let bytes = record.encode().unwrap();
-        assert_eq!(TokenRecord::decode(&bytes), Ok(record));
-        assert!(TokenRecord::decode(&bytes[..bytes.len() - 1]).is_err());
-        assert!(TokenRecord::decode(&[]).is_err());
+        let bytes = record.to_bytes(1).unwrap();
+        assert_eq!(TokenRecord::from_bytes(&bytes), Ok(record));
+        assert!(TokenRecord::from_bytes(&bytes[..bytes.len() - 1]).is_err());
+        assert!(TokenRecord::from_bytes(&[]).is_err());
     }
 }

@@ -4,9 +4,9 @@ use super::{TokenHash, TokenRecord, issue::child_path, path_of};
 use crate::{
     barrier::MountId,
     lease,
-    logical::error::ApiError,
+    logical::{error::ApiError, record::kind},
     quota::lease_count::counted_path,
-    state::transaction::{Transaction, kind},
+    state::transaction::Transaction,
 };
 
 /// Maximum number of records or child tokens that one call deletes.
@@ -36,9 +36,7 @@ pub fn revoke(txn: &mut Transaction, hash: TokenHash, record: &TokenRecord) -> R
     if let Some(parent) = record.parent {
         // A revoked parent whose record was kept for its children is deleted with the last of them.
         let name = hex::encode(parent);
-        if let Some(bytes) = txn.get(MountId::VAULT, &["token", &name], kind::TOKEN)?
-            && TokenRecord::decode(&bytes)?.revoked
-        {
+        if txn.load::<TokenRecord>(&["token", &name])?.is_some_and(|parent| parent.revoked) {
             txn.put(MountId::VAULT, &["token-gone", &name], kind::TOKEN_GONE, vec![1])?;
         }
     }
@@ -52,8 +50,7 @@ pub fn consume_use(txn: &mut Transaction, hash: TokenHash, record: &TokenRecord)
         return revoke(txn, hash, record);
     }
     let left = TokenRecord { uses_left: record.uses_left - 1, ..record.clone() };
-    let path = path_of(hash);
-    txn.put(MountId::VAULT, &[&path[0], &path[1]], kind::TOKEN, left.encode()?)
+    txn.store(&path_of(hash), &left)
 }
 
 /// Revokes a token without its children, which become orphans.
@@ -70,8 +67,7 @@ pub(crate) fn revoke_orphan(
     let mut kept = record.clone();
     (kept.revoked, kept.parent, kept.due_minute) = (true, None, None);
     kept.quota = None;
-    let path = path_of(hash);
-    txn.put(MountId::VAULT, &[&path[0], &path[1]], kind::TOKEN, kept.encode()?)?;
+    txn.store(&path_of(hash), &kept)?;
     // The cubbyhole is deleted. The record stays as long as there are children.
     txn.put(MountId::VAULT, &["token-gone", &name], kind::TOKEN_GONE, vec![1])
 }
@@ -99,9 +95,7 @@ pub fn revoked_with_data(txn: &Transaction, limit: usize) -> Result<Vec<String>,
 /// Deletes some remaining data of a token from [`revoked_with_data`].
 pub fn delete_revoked(name: &str, txn: &mut Transaction) -> Result<(), ApiError> {
     let path = ["token", name];
-    let kept = txn.get(MountId::VAULT, &path, kind::TOKEN)?;
-    let kept = kept.map(|bytes| TokenRecord::decode(&bytes)).transpose()?;
-    let children_live = kept.is_some_and(|record| record.revoked);
+    let children_live = txn.load::<TokenRecord>(&path)?.is_some_and(|record| record.revoked);
     if delete_cubbyhole(txn, &mut vec![CUBBYHOLE.to_owned(), name.to_owned()])? {
         return Ok(());
     }
@@ -117,8 +111,8 @@ pub fn delete_revoked(name: &str, txn: &mut Transaction) -> Result<(), ApiError>
     for child in txn.some_names(MountId::VAULT, &["token-child", name], MAX_DELETIONS)? {
         txn.delete(MountId::VAULT, &["token-child", name, &child.name])?;
         let Some(hash) = parse_hash(&child.name) else { continue };
-        if let Some(bytes) = txn.get(MountId::VAULT, &["token", &child.name], kind::TOKEN)? {
-            revoke(txn, hash, &TokenRecord::decode(&bytes)?)?;
+        if let Some(record) = txn.load(&["token", &child.name])? {
+            revoke(txn, hash, &record)?;
         }
     }
     Ok(())

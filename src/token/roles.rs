@@ -8,12 +8,12 @@ use super::{
     issue::{normalize_names, normalize_policies},
 };
 use crate::{
-    barrier::MountId,
     config::IpRange,
     logical::{
-        client_address::without_host_masks, codec, error::ApiError, fields::Fields, glob::glob_matches,
+        client_address::without_host_masks, error::ApiError, fields::Fields, glob::glob_matches,
+        record::record,
     },
-    state::transaction::{Transaction, kind},
+    state::transaction::Transaction,
 };
 
 /// Path prefix of all token roles in the API.
@@ -40,6 +40,7 @@ pub struct TokenRole {
     /// Names of fields that responses show only if they were used to set this role.
     pub used_names: Vec<String>,
 }
+record!(TokenRole, TOKEN_ROLE);
 
 const ENTITY_ALIASES: &str = "allowed_entity_aliases";
 /// The valid values of `token_type`.
@@ -64,8 +65,7 @@ fn go_list(names: &[String]) -> String {
 impl TokenRole {
     /// Reads the token role with this name. `None` if it does not exist.
     pub fn load(name: &str, txn: &mut Transaction) -> Result<Option<Self>, ApiError> {
-        let bytes = txn.get(MountId::VAULT, &["token-role", name], kind::TOKEN_ROLE)?;
-        bytes.map(|bytes| codec::decode(&bytes)).transpose()
+        txn.load(&["token-role", name])
     }
 
     /// Creates or updates the token role with this name. Fields missing in `data` stay the same.
@@ -118,7 +118,7 @@ impl TokenRole {
                 "'token_type' cannot be 'batch' when the role sets a period or uses",
             ));
         }
-        txn.put(MountId::VAULT, &["token-role", name], kind::TOKEN_ROLE, codec::encode(&role)?)?;
+        txn.store(&["token-role", name], &role)?;
         Ok(warnings)
     }
 

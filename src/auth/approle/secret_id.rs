@@ -279,7 +279,7 @@ fn create(
         let method = request.mount.engine.clone();
         let record = vec![folder, hex::encode(hash)];
         let lease = Lease::AuthRecord { method, mount, record };
-        txn.put(MountId::VAULT, &[&due[0], &due[1], &due[2]], kind::DUE, lease.encode()?)?;
+        txn.store(&due, &crate::lease::DueLease(lease))?;
     }
     Ok(ResponseBody::data(Map::from_iter([
         ("secret_id".to_owned(), secret.into()),

@@ -1,8 +1,6 @@
 //! Deletes records that nothing refers to any more: those of removed mounts, and those that engines
 //! no longer need.
 
-use std::sync::Arc;
-
 use keystead_raft::ProposeOutcome;
 use keystead_storage::{
     Child, EncryptedState, FolderKey, MAX_OPERATIONS, RecordKey, Txn, Write, operation_count,
@@ -30,8 +28,7 @@ impl Core {
     pub async fn garbage_collection_step(&self) -> Result<Progress, ApiError> {
         let (unsealed, replica) = self.open()?;
         let state = replica.state();
-        let mut txn =
-            Transaction::new(Arc::clone(&unsealed.barrier), Arc::clone(&state), replica.cluster_time_ms());
+        let mut txn = Transaction::begin(&unsealed.barrier, &*replica);
         let mut table = MountTable::load(&mut txn)?;
         let entry = if table.delete_expired(txn.now_ms()) {
             table.store(&mut txn)?;

@@ -4,8 +4,6 @@ mod garbage_collection;
 pub mod reencrypt;
 mod usage_metrics;
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 use futures_util::future::join_all;
 use keystead_raft::{Consensus, ProposeError, ProposeOutcome};
@@ -88,8 +86,7 @@ impl Core {
             return Ok(Progress::Done);
         }
         let state = replica.state();
-        let begin =
-            || Transaction::new(Arc::clone(&unsealed.barrier), Arc::clone(&state), replica.cluster_time_ms());
+        let begin = || Transaction::begin(&unsealed.barrier, &*replica);
         let (txns, found) = blocking_if(true, || sweep.next(&unsealed, &*state, begin, registry::expire))?;
         if txns.is_empty() {
             return Ok(if found { Progress::More } else { Progress::Done });
@@ -126,8 +123,7 @@ impl Core {
             return Ok(Progress::Done);
         }
         let state = replica.state();
-        let mut txn =
-            Transaction::new(Arc::clone(&unsealed.barrier), Arc::clone(&state), replica.cluster_time_ms());
+        let mut txn = Transaction::begin(&unsealed.barrier, &*replica);
         let mounts = self.mounts.table(&unsealed.barrier, &mut txn)?;
         let Some(txn) = recount.next_step(&unsealed.leases, &mounts, &*state, txn)? else {
             return Ok(Progress::Done);

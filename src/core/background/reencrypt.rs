@@ -4,8 +4,7 @@
 //! with the newest key are only read. A write that changes a record meanwhile uses the newest key
 //! anyway. At the end the leader stores the term, so that the next leader does not start again.
 
-use std::sync::Arc;
-
+use bincode::{Decode, Encode};
 use bytes::Bytes;
 use keystead_raft::ProposeOutcome;
 use keystead_storage::{Check, Child, EncryptedState, FolderKey, RecordKey, Txn, Write};
@@ -14,10 +13,10 @@ use super::Progress;
 use crate::{
     barrier::{Barrier, MountId, value_key_term},
     core::Core,
-    logical::{codec, error::ApiError},
+    logical::{error::ApiError, record::record},
     state::{
         mounts::{MountEntry, MountTable},
-        transaction::{Transaction, kind, open_any, seal_record, storage_error},
+        transaction::{Transaction, open_any, seal_vault_record, storage_error},
     },
 };
 
@@ -30,6 +29,11 @@ const MAX_BYTES: usize = 256 << 10;
 /// Maximum number of records that one step reads.
 const MAX_READS: usize = 2_000;
 const PAGE_LENGTH: usize = 200;
+
+/// The barrier key term with which all records are encrypted.
+#[derive(Encode, Decode)]
+struct SealedUnder(u32);
+record!(SealedUnder, SEALED_UNDER);
 
 /// Progress of re-encrypting all records after a rotation of the barrier key.
 #[derive(Default)]
@@ -65,11 +69,7 @@ impl Core {
         }
         let state = replica.state();
         if position.term != term {
-            let mut txn = Transaction::new(
-                Arc::clone(&unsealed.barrier),
-                Arc::clone(&state),
-                replica.cluster_time_ms(),
-            );
+            let mut txn = Transaction::begin(&unsealed.barrier, &*replica);
             *position = begin(term, &unsealed.barrier, &mut txn)?;
         }
         // Writes are refused while a disk is almost full.
@@ -80,8 +80,7 @@ impl Core {
         let (ends, records) = (found.todo.is_empty(), found.writes.len() as u64);
         let mut writes = found.writes;
         if ends {
-            let record = codec::encode(&term)?;
-            writes.push(seal_record(&unsealed.barrier, MountId::VAULT, &PATH, kind::SEALED_UNDER, &record)?);
+            writes.push(seal_vault_record(&unsealed.barrier, &PATH, &SealedUnder(term))?);
         }
         if !writes.is_empty() {
             let entry = Txn { checks: found.checks, writes, ..Txn::default() };
@@ -108,8 +107,7 @@ impl Core {
 }
 
 fn begin(term: u32, barrier: &Barrier, txn: &mut Transaction) -> Result<Reencryption, ApiError> {
-    let known = txn.get(MountId::VAULT, &PATH, kind::SEALED_UNDER)?;
-    let known: u32 = known.map_or(Ok(1), |record| codec::decode(&record))?;
+    let SealedUnder(known) = txn.load(&PATH)?.unwrap_or(SealedUnder(1));
     if known >= term {
         return Ok(Reencryption { term, done: true, ..Reencryption::default() });
     }

@@ -1,7 +1,5 @@
 //! Gauges of what the vault contains and does.
 
-use std::sync::Arc;
-
 use metrics::gauge;
 
 use crate::{barrier::MountId, core::Core, state::transaction::Transaction};
@@ -17,7 +15,7 @@ impl Core {
         gauge!("vault_core_in_flight_requests").set(self.in_flight.len() as f64);
         let opened = self.open().ok().filter(|(_, replica)| replica.leadership().borrow().is_self);
         let tokens = opened.and_then(|(unsealed, replica)| {
-            let txn = Transaction::new(Arc::clone(&unsealed.barrier), replica.state(), 0);
+            let txn = Transaction::begin(&unsealed.barrier, &*replica);
             txn.count(MountId::VAULT, &["token"]).ok()
         });
         let mounts = tokens.and_then(|_| self.cached_record(&self.mounts).ok().flatten());

@@ -1,7 +1,5 @@
 //! Limits the bodies of requests without a valid token, so that they cost little memory.
 
-use std::sync::Arc;
-
 use super::{
     authorization::{Caller, UncheckedCall},
     context::RequestContext,
@@ -60,8 +58,7 @@ impl Core {
             return Err(too_large());
         }
         let (unsealed, replica) = self.open()?;
-        let mut txn =
-            Transaction::new(Arc::clone(&unsealed.barrier), replica.state(), replica.cluster_time_ms());
+        let mut txn = Transaction::begin(&unsealed.barrier, &*replica);
         let call = UncheckedCall { core: self, request, context, route: &route, unsealed: &unsealed };
         if require_holder(&call, &mut txn).is_ok() {
             return Ok(());

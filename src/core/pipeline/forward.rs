@@ -6,18 +6,19 @@ use std::{sync::Arc, time::Duration};
 
 use bincode::{Decode, Encode};
 use bytes::Bytes;
-use keystead_raft::ForwardError;
+use keystead_raft::{FEATURE_LEVEL, ForwardError};
 use tokio::time::Instant;
 
 use super::{context::RequestContext, route::Route, single_flight::LeaderOutcome, wait_for_leader};
 use crate::{
     core::Core,
     logical::{
-        codec,
         error::ApiError,
+        record::{Record, record},
         request::Request,
         response::{Response, ResponseBody},
     },
+    secret::SecretBytes,
 };
 
 /// Time for which a leader that lost its quorum looks for the outcome of a write.
@@ -28,10 +29,11 @@ const WAIT_WITHOUT_QUORUM: Duration = Duration::from_secs(1);
 #[derive(Encode, Decode)]
 enum ForwardReply {
     /// An encoded [`Response`].
-    Answered(Vec<u8>),
+    Answered(SecretBytes),
     NotLeader,
     Unknown,
 }
+record!(ForwardReply);
 
 impl Core {
     /// Runs a request on the leader, and on the next one if leadership changes.
@@ -67,7 +69,7 @@ impl Core {
                     return Ok(ResponseBody::Redirect { location });
                 }
                 Some(_) => {
-                    let frame = Bytes::from(request.encode()?);
+                    let frame = Bytes::from_owner(request.encode(replica.feature_level())?);
                     match replica.forward(frame, self.settings.forward_deadline).await {
                         Ok(reply) => decode_reply(&reply)?,
                         Err(ForwardError::Lost(_)) => LeaderOutcome::Unknown,
@@ -113,7 +115,11 @@ impl Core {
         let reply = self.runtime.spawn(async move { core.execute_forwarded(&frame, &peer).await }).await;
         // After a panic, or if the response cannot be encoded, the request may have been executed.
         let reply = reply.unwrap_or(ForwardReply::Unknown);
-        Bytes::from(codec::encode(&reply).unwrap_or_default())
+        Bytes::from_owner(reply.to_bytes(self.feature_level()).unwrap_or_default())
+    }
+
+    fn feature_level(&self) -> u32 {
+        self.node.replica().map_or(0, |replica| replica.feature_level())
     }
 
     async fn execute_forwarded(self: &Arc<Self>, frame: &[u8], peer: &str) -> ForwardReply {
@@ -124,7 +130,7 @@ impl Core {
                 let route = self.route_of(&request);
                 match self.run_as_leader(Arc::new(request), Arc::default(), &route).await {
                     LeaderOutcome::Answered(result) => {
-                        Response { id, result }.encode().map(ForwardReply::Answered)
+                        Response { id, result }.encode(self.feature_level()).map(ForwardReply::Answered)
                     }
                     LeaderOutcome::NotLeader => Ok(ForwardReply::NotLeader),
                     LeaderOutcome::Unknown => Ok(ForwardReply::Unknown),
@@ -133,7 +139,7 @@ impl Core {
             Err(error) => {
                 tracing::warn!(peer, "a forwarded request could not be read");
                 let response = Response { id: keystead_storage::RequestId::NONE, result: Err(error) };
-                response.encode().map(ForwardReply::Answered)
+                response.encode(self.feature_level()).map(ForwardReply::Answered)
             }
         };
         reply.unwrap_or(ForwardReply::Unknown)
@@ -142,14 +148,14 @@ impl Core {
 
 /// Copies a request that may have been executed, for the next attempt.
 fn as_retry(request: &Request) -> Result<Request, ApiError> {
-    let mut retry = Request::decode(&request.encode()?)?;
+    let mut retry = Request::decode(&request.encode(FEATURE_LEVEL)?)?;
     retry.path.clone_from(&request.path);
     retry.retry = true;
     Ok(retry)
 }
 
 fn decode_reply(reply: &[u8]) -> Result<LeaderOutcome, ApiError> {
-    match codec::decode(reply) {
+    match ForwardReply::from_bytes(reply) {
         Ok(ForwardReply::Answered(bytes)) => Ok(LeaderOutcome::Answered(Response::decode(&bytes)?.result)),
         Ok(ForwardReply::NotLeader) => Ok(LeaderOutcome::NotLeader),
         // The leader may have executed the request before it sent a reply that cannot be decoded.

@@ -125,8 +125,7 @@ async fn run_transaction(
     let (mut permit, mut prepared) = (None, None);
     let mut conflicts = 0;
     while conflicts <= MAX_RERUNS {
-        let mut txn =
-            Transaction::new(Arc::clone(&unsealed.barrier), replica.state(), replica.cluster_time_ms());
+        let mut txn = Transaction::begin(&unsealed.barrier, replica);
         txn.set_listing_permit(permit.as_ref());
         txn.set_prepared(prepared.clone())?;
         let result = blocking_if(request.operation == Operation::List, || {

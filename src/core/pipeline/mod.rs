@@ -341,8 +341,7 @@ impl Core {
                     continue;
                 }
             };
-            let mut txn =
-                Transaction::new(Arc::clone(&unsealed.barrier), replica.state(), barrier.cluster_time_ms);
+            let mut txn = Transaction::begin_at(&unsealed.barrier, &*replica, barrier.cluster_time_ms);
             txn.set_listing_permit(permit.as_ref());
             let result = blocking_if(request.operation == Operation::List, || work(&unsealed, &mut txn));
             if txn.needs_listing_permit() {

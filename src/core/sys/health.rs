@@ -1,7 +1,5 @@
 //! `sys/health`, `sys/livez` and `sys/readyz`, which load balancers and orchestrators call.
 
-use std::sync::Arc;
-
 use serde::Serialize;
 
 use crate::{
@@ -63,7 +61,7 @@ impl Core {
     fn has_valid_token(&self, request: &Request) -> bool {
         let (Some(token), Ok((unsealed, replica))) = (&request.token, self.open()) else { return false };
         let time_ms = replica.cluster_time_ms();
-        let mut txn = Transaction::new(Arc::clone(&unsealed.barrier), replica.state(), time_ms);
+        let mut txn = Transaction::begin_at(&unsealed.barrier, &*replica, time_ms);
         let found = self.lookup_token(token, &unsealed, &mut txn);
         matches!(found, Ok(Some(record)) if record.admits(&request.client_address))
     }

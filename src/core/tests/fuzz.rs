@@ -8,6 +8,7 @@ use serde_json::{Map, Value};
 
 use crate::{
     barrier::{Barrier, Keyring, VaultId},
+    logical::record::Record,
     logical::{
         json::{self, JsonError},
         path::{MAX_PATH_BYTES, MAX_PATH_SEGMENTS, MAX_SEGMENT_BYTES, RequestPath},
@@ -22,7 +23,7 @@ use crate::{
 /// Paths are copied a few times.
 const PATH_BOUNDS: Bounds = Bounds { base_bytes: 64 << 10, bytes_per_byte: 16 };
 /// A parsed JSON value takes about a hundred bytes, and the shortest has two bytes of text. The
-/// limit of the codec, which only peers can reach, is 34 MiB.
+/// limit of a record, which only peers can reach, is 34 MiB.
 const BODY_BOUNDS: Bounds = Bounds { base_bytes: 36 << 20, bytes_per_byte: 256 };
 
 #[test]
@@ -105,14 +106,17 @@ fn fuzz_policies() {
 fn fuzz_tokens() {
     let barrier = AssertUnwindSafe(Barrier::new(VaultId([7; 16]), Keyring::generate(1_000)));
     let record = TokenRecord::root(5);
-    let token = token::seal_batch(&record, &barrier).expect("seals");
-    let samples =
-        vec![tagged(0, token.expose()), tagged(0, "hvb.AAAA"), tagged(1, record.encode().expect("encodes"))];
+    let token = token::seal_batch(&record, &barrier, 1).expect("seals");
+    let samples = vec![
+        tagged(0, token.expose()),
+        tagged(0, "hvb.AAAA"),
+        tagged(1, record.to_bytes(1).expect("encodes")),
+    ];
     check!(samples, BODY_BOUNDS, |input: &[u8]| {
         let Some((tag, bytes)) = input.split_first() else { return };
         if tag % 2 == 1 {
-            let Ok(read) = TokenRecord::decode(bytes) else { return };
-            assert_eq!(TokenRecord::decode(&read.encode().expect("encodes")), Ok(read));
+            let Ok(read) = TokenRecord::from_bytes(bytes) else { return };
+            assert_eq!(TokenRecord::from_bytes(&read.to_bytes(1).expect("encodes")), Ok(read));
             return;
         }
         let Ok(text) = std::str::from_utf8(bytes) else { return };
@@ -152,8 +156,8 @@ fn fuzz_request_body() {
         tagged(0, "[".repeat(400) + &"]".repeat(400)),
         tagged(1, "a=1&b=x+y%26&a=3&c"),
         tagged(2, "version=2&a=1&a=2&list=true&f%C3%A9"),
-        tagged(3, request().encode().expect("encodes")),
-        tagged(4, answer().encode().expect("encodes")),
+        tagged(3, request().encode(1).expect("encodes")),
+        tagged(4, answer().encode(1).expect("encodes")),
     ];
     check!(samples, BODY_BOUNDS, |input: &[u8]| {
         let Some((tag, bytes)) = input.split_first() else { return };
@@ -165,13 +169,13 @@ fn fuzz_request_body() {
             2 => read_fields(std::str::from_utf8(bytes).ok().and_then(|text| parse_query(text).ok())),
             3 => {
                 let Ok(request) = Request::decode(bytes) else { return };
-                let again = Request::decode(&request.encode().expect("encodes")).expect("our own");
+                let again = Request::decode(&request.encode(1).expect("encodes")).expect("our own");
                 assert_eq!((again.id, &again.data), (request.id, &request.data));
                 assert!(again.path == request.path);
             }
             _ => {
                 let Ok(response) = Response::decode(bytes) else { return };
-                let again = Response::decode(&response.encode().expect("encodes"));
+                let again = Response::decode(&response.encode(1).expect("encodes"));
                 assert_eq!(again, Ok(response));
             }
         }

@@ -38,7 +38,7 @@ use crate::{
     secret::random_array,
     state::{
         records,
-        transaction::{kind, open_any, record_key, seal_record},
+        transaction::{open_any, record_key, seal_vault_record},
     },
     token,
 };
@@ -368,14 +368,8 @@ fn plan_in_place(
     // Batch tokens are in neither state. Only the record of revocations ends them, so it is kept,
     // or all tokens are revoked. Another token key ends them, too.
     if request.revoke_tokens {
-        let all = Revocations::all_tokens(replica.cluster_time_ms()).encode()?;
-        replace.push(seal_record(
-            keys.barrier(),
-            MountId::VAULT,
-            &REVOCATIONS_PATH,
-            kind::REVOCATIONS,
-            &all,
-        )?);
+        let all = Revocations::all_tokens(replica.cluster_time_ms());
+        replace.push(seal_vault_record(keys.barrier(), &REVOCATIONS_PATH, &all)?);
     } else if other_key.is_none() {
         keep.push(record_key(keys.barrier(), MountId::VAULT, &REVOCATIONS_PATH)?);
     }

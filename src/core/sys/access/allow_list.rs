@@ -20,13 +20,12 @@ use crate::{
     },
     logical::{
         client_address::ip,
-        codec,
         error::ApiError,
         fields::Fields,
         request::Operation::{self, Delete, Read, Update},
         response::ResponseBody,
     },
-    state::transaction::{Transaction, kind},
+    state::transaction::Transaction,
 };
 
 /// The endpoint `sys/config/allow-list`.
@@ -76,8 +75,7 @@ fn handle(call: &Call<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiErr
     let fields = Fields(&request.data);
     let list = match request.operation {
         Operation::Read => {
-            let stored = txn.get(MountId::VAULT, &ALLOW_LIST_PATH, kind::ALLOW_LIST)?;
-            let stored: Option<AllowList> = stored.map(|bytes| codec::decode(&bytes)).transpose()?;
+            let stored: Option<AllowList> = txn.load(&ALLOW_LIST_PATH)?;
             let entries = stored.unwrap_or_default().entries();
             return Ok(ResponseBody::data_and_top_level(Map::from_iter([(
                 FIELD.to_owned(),
@@ -111,7 +109,7 @@ fn handle(call: &Call<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiErr
             "the list does not contain your address {own} and would lock you out: add the address, or set force=true"
         )));
     }
-    txn.put(MountId::VAULT, &ALLOW_LIST_PATH, kind::ALLOW_LIST, codec::encode(&list)?)?;
+    txn.store(&ALLOW_LIST_PATH, &list)?;
     Ok(ResponseBody::NoContent.with_warnings(core.missing_member_warning(&list)))
 }
 

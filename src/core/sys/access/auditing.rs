@@ -207,7 +207,7 @@ impl Core {
         // The entry must be written in any case. Without the record, it lacks the token's name.
         let find_token = |token: &SecretString| {
             let (unsealed, replica) = self.open().ok()?;
-            let mut txn = Transaction::new(Arc::clone(&unsealed.barrier), replica.state(), 0);
+            let mut txn = Transaction::begin(&unsealed.barrier, &*replica);
             find_by_token(token, &unsealed, &mut txn).ok().flatten()
         };
         self.audit.record_response(request, &context.audit, result, find_token);

@@ -13,12 +13,11 @@ use crate::{
         pipeline::route::{Access, Action, Call, FieldType, Route, route},
     },
     logical::{
-        codec,
         error::ApiError,
         request::Operation::{self, Delete, Read, Update},
         response::ResponseBody,
     },
-    state::transaction::{Transaction, kind},
+    state::transaction::Transaction,
 };
 
 /// The endpoint `sys/config/cors`.
@@ -41,8 +40,7 @@ impl Core {
 }
 
 fn handle(call: &Call<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
-    let stored = txn.get(MountId::VAULT, &CORS_PATH, kind::CORS)?;
-    let stored: Option<CorsConfig> = stored.map(|bytes| codec::decode(&bytes)).transpose()?;
+    let stored: Option<CorsConfig> = txn.load(&CORS_PATH)?;
     match call.request.operation {
         Operation::Read => {
             let mut data = Map::from_iter([("enabled".to_owned(), Value::from(stored.is_some()))]);
@@ -80,7 +78,7 @@ fn handle(call: &Call<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiErr
                 ));
             }
             let config = CorsConfig { origins, headers };
-            txn.put(MountId::VAULT, &CORS_PATH, kind::CORS, codec::encode(&config)?)?;
+            txn.store(&CORS_PATH, &config)?;
             Ok(ResponseBody::NoContent)
         }
     }

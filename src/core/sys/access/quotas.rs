@@ -1,7 +1,5 @@
 //! `sys/quotas/*`, and the rate limits that every request is checked against.
 
-use std::sync::Arc;
-
 use crate::{
     core::{
         Core,
@@ -131,8 +129,7 @@ impl Core {
 
     fn role_of_login(&self, request: &Request) -> Result<Option<String>, ApiError> {
         let (unsealed, replica) = self.open()?;
-        let mut txn =
-            Transaction::new(Arc::clone(&unsealed.barrier), replica.state(), replica.cluster_time_ms());
+        let mut txn = Transaction::begin(&unsealed.barrier, &*replica);
         let mounts = self.mounts.table(&unsealed.barrier, &mut txn)?;
         match mounts.route(request.path.as_str()) {
             Some((mount, path)) if registry::is_login(mount, path, request.operation) => {
@@ -150,7 +147,7 @@ impl Core {
     /// for them.
     fn audit_refusal(&self, request: &Request) {
         let Ok((unsealed, replica)) = self.open() else { return };
-        let mut txn = Transaction::new(Arc::clone(&unsealed.barrier), replica.state(), 0);
+        let mut txn = Transaction::begin(&unsealed.barrier, &*replica);
         let (context, route) = (RequestContext::default(), routes::find_for(request));
         let call =
             UncheckedCall { core: self, request, context: &context, route: &route, unsealed: &unsealed };

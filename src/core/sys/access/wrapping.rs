@@ -6,7 +6,6 @@ use serde::Serialize;
 use serde_json::{Map, Value};
 
 use crate::{
-    barrier::MountId,
     core::{
         Core,
         pipeline::{
@@ -16,10 +15,10 @@ use crate::{
     },
     lease::{WRAPPING_POLICY, wrapped_path},
     logical::{
-        codec,
         error::ApiError,
         fields::Fields,
         go_json,
+        record::record,
         request::{
             Operation::{self, Read, Update},
             Request, new_request_id,
@@ -29,10 +28,7 @@ use crate::{
         uuid,
     },
     secret::{SecretBytes, SecretString},
-    state::{
-        mounts::LeaseLimits,
-        transaction::{Transaction, kind},
-    },
+    state::{mounts::LeaseLimits, transaction::Transaction},
     token::{self, TokenHash, TokenRecord, TokenRequest, Unsealed},
 };
 
@@ -104,14 +100,9 @@ struct Wrapped {
     /// The path of the request.
     path: String,
     /// The response, encoded by [`Response::encode_result`].
-    response: Vec<u8>,
+    response: SecretBytes,
 }
-
-impl Drop for Wrapped {
-    fn drop(&mut self) {
-        drop(SecretBytes::from(std::mem::take(&mut self.response)));
-    }
-}
+record!(Wrapped, WRAPPED);
 
 /// The error message for requests whose response cannot be wrapped.
 pub(in crate::core) const NOT_WRAPPED: &str =
@@ -214,7 +205,8 @@ pub(in crate::core) fn wrap(
         ));
     }
     let ttl_s = ttl_s.min(core.lease_limits().max_s);
-    let response = Response { id: new_request_id(), result: Ok(answer) }.encode_result()?;
+    let response =
+        Response { id: new_request_id(), result: Ok(answer) }.encode_result(txn.feature_level())?;
     let created_ms = txn.now_ms();
     let wrapped = Wrapped { created_ms, ttl_s, path: request.path.as_str().to_owned(), response };
     store_wrapped(&wrapped, accessor, unsealed, txn)
@@ -247,7 +239,7 @@ fn store_wrapped(
     let hash = token::token_hash(&unsealed.token_key, &issued.token)
         .ok_or_else(|| ApiError::internal("hashing a token", &"it is malformed"))?;
     let path = wrapped_path(&hash);
-    txn.put(MountId::VAULT, &[&path[0], &path[1]], kind::WRAPPED, codec::encode(wrapped)?)?;
+    txn.store(&path, wrapped)?;
     metrics::counter!("keystead_responses_wrapped_total").increment(1);
     let wrap_info = WrapInfo {
         token: issued.token,
@@ -326,10 +318,10 @@ impl Core {
             return Ok(None);
         }
         let path = wrapped_path(&hash);
-        let Some(bytes) = txn.get(MountId::VAULT, &[&path[0], &path[1]], kind::WRAPPED)? else {
+        let Some(wrapped) = txn.load(&path)? else {
             return Ok(None);
         };
-        Ok(Some((hash, TokenRecord::clone(&record), codec::decode(&bytes)?)))
+        Ok(Some((hash, TokenRecord::clone(&record), wrapped)))
     }
 }
 

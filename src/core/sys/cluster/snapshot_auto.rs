@@ -22,9 +22,9 @@ use crate::{
     },
     framework::list_response,
     logical::{
-        codec,
         error::ApiError,
         fields::Fields,
+        record::record,
         request::{
             Operation::{Delete, List, Read, Update},
             new_request_id,
@@ -32,7 +32,7 @@ use crate::{
         response::{Response, ResponseBody},
         time::{ZERO_TIME, rfc3339},
     },
-    state::transaction::{Transaction, kind},
+    state::transaction::Transaction,
 };
 
 const FOLDER: [&str; 2] = ["core", "snapshot-auto"];
@@ -127,6 +127,7 @@ pub struct Schedule {
     /// The storage.
     pub target: Target,
 }
+record!(Schedule, SNAPSHOT_AUTO);
 
 /// The result of the latest snapshot of a schedule.
 ///
@@ -150,6 +151,7 @@ pub struct ScheduleStatus {
     /// Whether the snapshot was read back and checked.
     pub tested: bool,
 }
+record!(ScheduleStatus, SNAPSHOT_AUTO_STATUS);
 
 impl Target {
     fn begin(storage_type: &str) -> Result<Self, ApiError> {
@@ -369,7 +371,7 @@ fn write_schedule(call: &Call<'_>, txn: &mut Transaction) -> Result<ResponseBody
     if matches!(schedule.target, Target::Local { .. }) {
         call.core.node.check_snapshot_directory(Path::new(&schedule.path_prefix))?;
     }
-    txn.put(MountId::VAULT, &below(FOLDER, name), kind::SNAPSHOT_AUTO, codec::encode(&schedule)?)?;
+    txn.store(&below(FOLDER, name), &schedule)?;
     Ok(ResponseBody::NoContent)
 }
 
@@ -403,13 +405,11 @@ fn below<'p>(folder: [&'p str; 2], name: &'p str) -> [&'p str; 3] {
 }
 
 fn load(txn: &mut Transaction, name: &str) -> Result<Option<Schedule>, ApiError> {
-    let record = txn.get(MountId::VAULT, &below(FOLDER, name), kind::SNAPSHOT_AUTO)?;
-    record.map(|record| codec::decode(&record)).transpose()
+    txn.load(&below(FOLDER, name))
 }
 
 fn status(txn: &mut Transaction, name: &str) -> Result<ScheduleStatus, ApiError> {
-    let record = txn.get(MountId::VAULT, &below(STATUS, name), kind::SNAPSHOT_AUTO_STATUS)?;
-    record.map_or(Ok(ScheduleStatus::default()), |record| codec::decode(&record))
+    Ok(txn.load(&below(STATUS, name))?.unwrap_or_default())
 }
 
 impl Core {
@@ -423,7 +423,7 @@ impl Core {
             return Ok(Vec::new());
         }
         let (unsealed, replica) = self.open()?;
-        let mut txn = Transaction::new(unsealed.barrier.clone(), replica.state(), replica.cluster_time_ms());
+        let mut txn = Transaction::begin(&unsealed.barrier, &*replica);
         let mut all = Vec::new();
         for name in txn.list(MountId::VAULT, &FOLDER)? {
             if let Some(schedule) = load(&mut txn, &name.name)? {
@@ -440,12 +440,11 @@ impl Core {
     /// If this node does not lead any more or cannot write.
     pub async fn save_snapshot_status(&self, name: &str, status: &ScheduleStatus) -> Result<(), ApiError> {
         let (unsealed, replica) = self.open()?;
-        let mut txn = Transaction::new(unsealed.barrier.clone(), replica.state(), replica.cluster_time_ms());
+        let mut txn = Transaction::begin(&unsealed.barrier, &*replica);
         if load(&mut txn, name)?.is_none() {
             return Ok(());
         }
-        let record = codec::encode(status)?;
-        txn.put(MountId::VAULT, &below(STATUS, name), kind::SNAPSHOT_AUTO_STATUS, record)?;
+        txn.store(&below(STATUS, name), status)?;
         let response = Response { id: new_request_id(), result: Ok(ResponseBody::NoContent) };
         let entry = txn.into_entry(response.id, &response)?;
         match replica.propose(entry).await {

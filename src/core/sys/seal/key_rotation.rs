@@ -4,7 +4,6 @@ use bincode::{Decode, Encode};
 use serde_json::{Map, json};
 
 use crate::{
-    barrier::MountId,
     core::{
         Core,
         background::Progress,
@@ -12,14 +11,14 @@ use crate::{
         pipeline::route::{Access, Action, FieldType, Route, route},
     },
     logical::{
-        codec,
         error::ApiError,
         fields::Fields,
+        record::record,
         request::Operation::{Read, Update},
         response::ResponseBody,
         time::{go_duration, rfc3339},
     },
-    state::transaction::{Transaction, kind},
+    state::transaction::Transaction,
 };
 
 const PATH: [&str; 2] = ["core", "rotation"];
@@ -62,7 +61,7 @@ pub(in crate::core) const ROUTES: &[Route] = &[
         Action::Write(|call, txn| {
             let mut config = RotationConfig::load(txn)?;
             config.change(&call.fields())?;
-            txn.put(MountId::VAULT, &PATH, kind::ROTATION, codec::encode(&config)?)?;
+            txn.store(&PATH, &config)?;
             Ok(ResponseBody::NoContent)
         }),
     )
@@ -81,6 +80,7 @@ struct RotationConfig {
     /// 0 for never.
     interval_s: i64,
 }
+record!(RotationConfig, ROTATION);
 
 impl Default for RotationConfig {
     fn default() -> Self {
@@ -90,10 +90,7 @@ impl Default for RotationConfig {
 
 impl RotationConfig {
     fn load(txn: &mut Transaction) -> Result<Self, ApiError> {
-        match txn.get(MountId::VAULT, &PATH, kind::ROTATION)? {
-            Some(record) => codec::decode(&record),
-            None => Ok(Self::default()),
-        }
+        Ok(txn.load(&PATH)?.unwrap_or_default())
     }
 
     fn change(&mut self, fields: &Fields<'_>) -> Result<(), ApiError> {
@@ -153,7 +150,7 @@ impl Core {
         }
         let Some(key) = self.node.key_status() else { return Ok(Progress::Done) };
         let now_ms = replica.cluster_time_ms();
-        let mut txn = Transaction::new(unsealed.barrier.clone(), replica.state(), now_ms);
+        let mut txn = Transaction::begin_at(&unsealed.barrier, &*replica, now_ms);
         let due = RotationConfig::load(&mut txn)?.due(key, now_ms);
         if due.is_none() && key.uncounted < MAX_UNSAVED_ENCRYPTIONS {
             return Ok(Progress::Done);

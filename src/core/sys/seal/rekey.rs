@@ -4,8 +4,6 @@
 //! `enable_unauthenticated_access` names the endpoint. A client with a token may read the nonce of
 //! the attempt in progress, and cancel the attempt without it.
 
-use std::sync::Arc;
-
 use serde_json::Value;
 
 use crate::{
@@ -141,8 +139,7 @@ impl Core {
         let Some(token) = &request.token else { return Ok(false) };
         let (unsealed, replica) = self.open()?;
         replica.read_barrier().await.map_err(|_| ApiError::NoLeader)?;
-        let mut txn =
-            Transaction::new(Arc::clone(&unsealed.barrier), replica.state(), replica.cluster_time_ms());
+        let mut txn = Transaction::begin(&unsealed.barrier, &*replica);
         let record = self.lookup_token(token, &unsealed, &mut txn)?;
         Ok(record.is_some_and(|record| record.is_root()))
     }

@@ -16,15 +16,15 @@ use crate::{
         pipeline::route::{Access, Action, Route, route},
     },
     logical::{
-        codec,
         error::ApiError,
+        record::record,
         request::{
             Operation::{Delete, Read},
             Request,
         },
         response::ResponseBody,
     },
-    state::transaction::{Transaction, kind, record_key, seal_record, storage_error},
+    state::transaction::{Transaction, record_key, seal_vault_record, storage_error},
 };
 
 const READ: Action = Action::Read(|call, txn| call.core.read_share_backup(call.request, txn));
@@ -58,6 +58,7 @@ pub struct ShareBackup {
     /// For each share: fingerprint of its holder's OpenPGP key, encrypted share in hex and base64.
     pub shares: Vec<(String, String, String)>,
 }
+record!(ShareBackup, SHARE_BACKUP);
 
 /// A backup of shares that are not verified yet.
 #[derive(Encode, Decode)]
@@ -66,6 +67,7 @@ struct Unverified {
     term: u64,
     backup: ShareBackup,
 }
+record!(Unverified, SHARE_BACKUP);
 
 impl ShareBackup {
     /// Returns the write that stores this backup and replaces the former one.
@@ -75,8 +77,7 @@ impl ShareBackup {
     /// # Errors
     /// If it cannot be encoded.
     pub fn write(&self, target: RekeyTarget, barrier: &Barrier) -> Result<Write, ApiError> {
-        let record = codec::encode(self)?;
-        seal_record(barrier, MountId::VAULT, &path(target), kind::SHARE_BACKUP, &record)
+        seal_vault_record(barrier, &path(target), self)
     }
 
     /// Returns the write that stores the backup of shares that are not verified yet.
@@ -91,8 +92,7 @@ impl ShareBackup {
         barrier: &Barrier,
         term: u64,
     ) -> Result<Write, ApiError> {
-        let record = codec::encode(&Unverified { term, backup: self.clone() })?;
-        seal_record(barrier, MountId::VAULT, &unverified_path(target), kind::SHARE_BACKUP, &record)
+        seal_vault_record(barrier, &unverified_path(target), &Unverified { term, backup: self.clone() })
     }
 
     /// Returns the writes that make the backup of verified shares the current one.
@@ -120,13 +120,11 @@ impl ShareBackup {
     /// # Errors
     /// If a record cannot be read.
     pub fn load(target: RekeyTarget, term: u64, txn: &mut Transaction) -> Result<Option<Self>, ApiError> {
-        let unverified = txn.get(MountId::VAULT, &unverified_path(target), kind::SHARE_BACKUP)?;
-        let unverified = unverified.map(|record| codec::decode::<Unverified>(&record)).transpose()?;
+        let unverified = txn.load::<Unverified>(&unverified_path(target))?;
         if let Some(unverified) = unverified.filter(|unverified| unverified.term == term) {
             return Ok(Some(unverified.backup));
         }
-        let record = txn.get(MountId::VAULT, &path(target), kind::SHARE_BACKUP)?;
-        record.map(|record| codec::decode(&record)).transpose()
+        txn.load(&path(target))
     }
 
     fn to_json(&self) -> Map<String, Value> {
