@@ -8,12 +8,10 @@ use keystead_storage::{RecordKey, SnapshotItem};
 use super::{Backup, BackupError};
 use crate::{
     barrier::{Barrier, Keyring, RecordType, derive},
+    logical::record::kind,
     seal::SealConfig,
     secret::RootKey,
-    state::{
-        records::seal_config_and_keyring_keys,
-        transaction::{kind, open_any},
-    },
+    state::{records::seal_config_and_keyring_keys, transaction::open_any},
 };
 
 /// The seal configuration and the keyring of a snapshot, which are needed to decrypt it.

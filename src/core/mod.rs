@@ -86,6 +86,7 @@ pub struct Core {
     lease_sweep: tokio::sync::Mutex<LeaseCleanup>,
     recount: tokio::sync::Mutex<Recount>,
     reencryption: tokio::sync::Mutex<Reencryption>,
+    running_tasks: background::RunningTasks,
 
     /// Warnings of the configuration, for `sys/seal-status`.
     warnings: Mutex<Vec<String>>,
@@ -119,6 +120,7 @@ impl Core {
             lease_sweep: tokio::sync::Mutex::default(),
             recount: tokio::sync::Mutex::default(),
             reencryption: tokio::sync::Mutex::default(),
+            running_tasks: Mutex::default(),
             warnings: Mutex::default(),
         })
     }
@@ -134,6 +136,9 @@ impl Core {
         self.cors.invalidate(changed);
         self.allow_list.invalidate(changed);
         self.rate_limits.invalidate(changed);
+        if let Some(unsealed) = self.node.unsealed() {
+            unsealed.parsed.invalidate(changed);
+        }
     }
 
     /// Replaces the warnings in the response of `sys/seal-status`.
@@ -156,6 +161,9 @@ impl Core {
         self.allow_list.clear();
         self.rate_limits.clear();
         self.policies.clear();
+        if let Some(unsealed) = self.node.unsealed() {
+            unsealed.parsed.clear();
+        }
         if let Ok(mut sweep) = self.lease_sweep.try_lock() {
             *sweep = LeaseCleanup::default();
         }

@@ -3,18 +3,20 @@
 use super::sys::mount_settings;
 use crate::{
     auth,
-    barrier::MountId,
     engines::{cubbyhole::Cubbyhole, kv_v1::KvV1, kv_v2::KvV2},
     framework::{Access, AuthMethod, Engine, EngineRoute, help, route},
-    logical::{error::ApiError, request::Operation},
-    state::{
-        mounts::{MountEntry, MountTable},
-        transaction::Transaction,
-    },
+    logical::{error::ApiError, record::upgrade_needed, request::Operation},
+    state::mounts::{MountEntry, MountTable},
 };
 
 /// All secrets engines.
 pub const ENGINES: &[&dyn Engine] = &[&Cubbyhole, &KvV1, &KvV2];
+
+/// Engines that unit tests can enable. They are not in the plugin catalog.
+const TEST_ENGINES: &[&dyn Engine] = &[
+    #[cfg(test)]
+    &super::tests::mount_view::TaskEngine,
+];
 
 /// All auth methods except `token`.
 pub const AUTH_METHODS: &[&dyn AuthMethod] =
@@ -36,7 +38,11 @@ const MISSING_METHODS: &str =
 pub fn engine(mount: &MountEntry) -> Option<&'static dyn Engine> {
     match mount.is_auth() {
         true => auth_method(mount).map(|method| method as &dyn Engine),
-        false => ENGINES.iter().copied().find(|engine| engine.description().name == mount.engine),
+        false => ENGINES
+            .iter()
+            .chain(TEST_ENGINES)
+            .copied()
+            .find(|engine| engine.description().name == mount.engine),
     }
 }
 
@@ -89,7 +95,8 @@ pub fn engine_by_type(name: &str) -> Result<&'static dyn Engine, ApiError> {
     if BUILT_IN.contains(&name) {
         return Err(ApiError::invalid(format!("mount type of \"{name}\" is not mountable")));
     }
-    let found = ENGINES.iter().copied().find(|engine| engine.description().type_name == name);
+    let found =
+        ENGINES.iter().chain(TEST_ENGINES).copied().find(|engine| engine.description().type_name == name);
     found.ok_or_else(|| unknown_type(name, MISSING_ENGINES))
 }
 
@@ -113,21 +120,14 @@ fn unknown_type(name: &str, missing: &str) -> ApiError {
     ApiError::invalid(format!("plugin not found in the catalog: {name}"))
 }
 
-/// Deletes an expired record, such as a secret ID, of the auth method named `method`.
-///
-/// See [`AuthMethod::expire`].
+/// Checks that all members of a cluster at `feature_level` have the engine of a new mount.
 ///
 /// # Errors
-/// When the state cannot be read.
-pub fn expire(
-    method: &str,
-    mount: MountId,
-    record: &[String],
-    txn: &mut Transaction,
-) -> Result<(), ApiError> {
-    match AUTH_METHODS.iter().find(|known| known.description().name == method) {
-        Some(method) => method.expire(mount, record, txn),
-        None => Ok(()),
+/// [`ApiError::Invalid`], which says to upgrade all nodes.
+pub fn check_feature_level(mount: &MountEntry, feature_level: u32) -> Result<(), ApiError> {
+    match engine(mount).map(|engine| engine.description().feature_level) {
+        Some(needed) if needed > feature_level => Err(upgrade_needed(feature_level, needed)),
+        _ => Ok(()),
     }
 }
 

@@ -573,7 +573,7 @@ impl Membership for FakeNode {
 
 /// Invalidates the caches of all nodes after each entry.
 #[derive(Default)]
-struct Caches(Mutex<Vec<Weak<Core>>>);
+pub struct Caches(Mutex<Vec<Weak<Core>>>);
 
 impl Observer for Caches {
     fn applied(&self, _log_id: LogId, changed: &[RecordKey]) {
@@ -619,6 +619,7 @@ pub fn cluster_with(settings: &Settings) -> (TestNode, TestNode) {
         cluster_name: "test".to_owned(),
         token_key: crate::token::TokenKey::new(&DerivedKey::filled(|key| key.fill(9))),
         tokens: crate::token::TokenCache::default(),
+        parsed: crate::state::parsed_cache::ParsedCache::default(),
         leases: crate::quota::LeaseCounter::default(),
     });
     shared.apply_writes(initial_writes(&unsealed, &SecretString::new(ROOT.to_owned()), 1_000, true).unwrap());

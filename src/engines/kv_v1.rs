@@ -5,25 +5,20 @@ use std::sync::LazyLock;
 use serde_json::Value;
 
 use crate::{
-    barrier::MountId,
     framework::{
-        Access, Description, Engine, EngineRequest, list_response, reads, route, to_json_bytes, writes,
+        Access, Description, Engine, EngineRequest, MountView, list_response, reads, route, to_json_bytes,
+        writes,
     },
     logical::{
         error::ApiError,
         fields::AnyFields,
         path::segments,
-        request::{
-            Operation::{self, Delete, List, Read, Update},
-            new_request_id,
-        },
+        record::kind,
+        request::Operation::{self, Delete, List, Read, Update},
         response::{Logical, ResponseBody, text_to_map},
         time::parse_duration_s,
     },
-    state::{
-        mounts::{KvUpgrade, MountEntry},
-        transaction::{Transaction, kind},
-    },
+    state::mounts::MountEntry,
 };
 
 /// The secrets engine KV version 1.
@@ -32,6 +27,7 @@ pub struct KvV1;
 static DESCRIPTION: LazyLock<Description> = LazyLock::new(|| Description {
     name: "kv-v1",
     type_name: "kv",
+    feature_level: 1,
     help: "Key/value store without versions. A path holds an object, and a write replaces it.\n\
            The field ttl or lease is the time in which clients should read a secret again.",
     routes: vec![
@@ -49,9 +45,7 @@ impl Engine for KvV1 {
         match version {
             "1" => Ok(()),
             "2" => {
-                "kv-v2".clone_into(&mut mount.engine);
-                mount.kv_upgrade =
-                    Some(KvUpgrade { records: MountId(new_request_id().0), upgraded_ms: now_ms });
+                mount.upgrade_kv(now_ms);
                 Ok(())
             }
             _ => Err(ApiError::invalid("invalid version provided: use 1 or 2")),
@@ -59,22 +53,17 @@ impl Engine for KvV1 {
     }
 }
 
-fn exists(request: &EngineRequest<'_>, txn: &mut Transaction) -> Result<bool, ApiError> {
+fn exists(request: &EngineRequest<'_>, view: &mut MountView) -> Result<bool, ApiError> {
     let path: Vec<&str> = segments(request.path).collect();
-    Ok(!path.is_empty() && txn.get(request.mount.id, &path, kind::KV1)?.is_some())
+    Ok(!path.is_empty() && view.get_bytes(&path, kind::KV1)?.is_some())
 }
 
-fn handle(
-    request: &EngineRequest<'_>,
-    _: AnyFields,
-    txn: &mut Transaction,
-) -> Result<ResponseBody, ApiError> {
-    let mount = request.mount.id;
+fn handle(request: &EngineRequest<'_>, _: AnyFields, view: &mut MountView) -> Result<ResponseBody, ApiError> {
     let path: Vec<&str> = segments(request.path).collect();
     match request.operation() {
-        Operation::List => list_response(txn.list_page(mount, &path, &request.original.page()?)?),
+        Operation::List => list_response(view.list_page(&path, &request.original.page()?)?),
         Operation::Read if request.is_folder() => Err(ApiError::NotFound),
-        Operation::Read => read(request, &path, txn),
+        Operation::Read => read(request, &path, view),
         Operation::Update if request.is_folder() => {
             Err(ApiError::invalid("cannot write to a path ending in '/'"))
         }
@@ -82,14 +71,14 @@ fn handle(
             Err(ApiError::invalid("missing data fields"))
         }
         Operation::Update => {
-            txn.put(mount, &path, kind::KV1, to_json_bytes(&request.original.data))?;
+            view.put_bytes(&path, kind::KV1, to_json_bytes(&request.original.data))?;
             Ok(ResponseBody::NoContent)
         }
         Operation::Delete if request.is_folder() => Ok(ResponseBody::NoContent),
         Operation::Delete => {
             // Without this check, deleting nothing would cost a log entry.
-            if txn.get(mount, &path, kind::KV1)?.is_some() {
-                txn.delete(mount, &path)?;
+            if view.get_bytes(&path, kind::KV1)?.is_some() {
+                view.delete(&path)?;
             }
             Ok(ResponseBody::NoContent)
         }
@@ -97,8 +86,8 @@ fn handle(
     }
 }
 
-fn read(request: &EngineRequest<'_>, path: &[&str], txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
-    let bytes = txn.get(request.mount.id, path, kind::KV1)?.ok_or(ApiError::NotFound)?;
+fn read(request: &EngineRequest<'_>, path: &[&str], view: &mut MountView) -> Result<ResponseBody, ApiError> {
+    let bytes = view.get_bytes(path, kind::KV1)?.ok_or(ApiError::NotFound)?;
     let text =
         std::str::from_utf8(&bytes).map_err(|error| ApiError::internal("reading a stored secret", &error))?;
     let data = text_to_map(text)?;

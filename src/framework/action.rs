@@ -1,22 +1,22 @@
 //! The handlers of secrets engines and auth methods, and how a request reaches them.
 
 use super::{
-    EngineRequest,
+    EngineRequest, MountView,
     route::{self, Handler, Route},
 };
 use crate::{
     logical::{error::ApiError, fields::RequestFields, response::ResponseBody},
-    state::{preparation::Preparation, transaction::Transaction},
+    state::preparation::Preparation,
 };
 
 /// An endpoint of a secrets engine or auth method.
 pub type EngineRoute = Route<EngineAction>;
 
 /// A function that parses the fields of a request, and does one step of its work.
-type Step<T> = &'static (dyn Fn(&EngineRequest<'_>, &mut Transaction) -> Result<T, ApiError> + Sync);
+type Step<T> = &'static (dyn Fn(&EngineRequest<'_>, &mut MountView) -> Result<T, ApiError> + Sync);
 
 /// A function that says whether the object in the path of a request exists.
-pub type Exists = fn(&EngineRequest<'_>, &mut Transaction) -> Result<bool, ApiError>;
+pub type Exists = fn(&EngineRequest<'_>, &mut MountView) -> Result<bool, ApiError>;
 
 /// The functions of an [`EngineRoute`].
 #[derive(Clone, Copy)]
@@ -33,35 +33,33 @@ pub struct EngineAction {
 /// It sees every write that was acknowledged before. If it writes nevertheless, that run is
 /// discarded, and the request runs again on the leader.
 pub fn reads<F: RequestFields>(
-    handler: impl Fn(&EngineRequest<'_>, F, &mut Transaction) -> Result<ResponseBody, ApiError> + Sync + 'static,
+    handler: impl Fn(&EngineRequest<'_>, F, &mut MountView) -> Result<ResponseBody, ApiError> + Sync + 'static,
 ) -> Handler<EngineAction> {
     Handler::new::<F>(EngineAction { writes: false, run: step(handler), prepare: None, exists: None })
 }
 
 /// Declares a handler that runs on the leader. Its writes take effect together, and at most once.
 pub fn writes<F: RequestFields>(
-    handler: impl Fn(&EngineRequest<'_>, F, &mut Transaction) -> Result<ResponseBody, ApiError> + Sync + 'static,
+    handler: impl Fn(&EngineRequest<'_>, F, &mut MountView) -> Result<ResponseBody, ApiError> + Sync + 'static,
 ) -> Handler<EngineAction> {
     Handler::new::<F>(EngineAction { writes: true, run: step(handler), prepare: None, exists: None })
 }
 
 fn step<F: RequestFields, T>(
-    function: impl Fn(&EngineRequest<'_>, F, &mut Transaction) -> Result<T, ApiError> + Sync + 'static,
+    function: impl Fn(&EngineRequest<'_>, F, &mut MountView) -> Result<T, ApiError> + Sync + 'static,
 ) -> Step<T> {
-    Box::leak(Box::new(move |request: &EngineRequest<'_>, txn: &mut Transaction| {
-        function(request, request.original.fields()?, txn)
+    Box::leak(Box::new(move |request: &EngineRequest<'_>, view: &mut MountView| {
+        function(request, request.original.fields()?, view)
     }))
 }
 
 impl EngineRoute {
     /// Adds slow work before the transaction, such as a question to another server.
     ///
-    /// The handler gets the result from [`Transaction::prepared`]. Only the leader does such work.
+    /// The handler gets the result from [`MountView::prepared`]. Only the leader does such work.
     pub fn prepare<F: RequestFields>(
         mut self,
-        prepare: impl Fn(&EngineRequest<'_>, F, &mut Transaction) -> Result<Preparation, ApiError>
-        + Sync
-        + 'static,
+        prepare: impl Fn(&EngineRequest<'_>, F, &mut MountView) -> Result<Preparation, ApiError> + Sync + 'static,
     ) -> Self {
         self.action.prepare = Some(step(prepare));
         self
@@ -79,9 +77,9 @@ impl EngineRoute {
     ///
     /// # Errors
     /// When the state cannot be read.
-    pub fn creates(&self, request: &EngineRequest<'_>, txn: &mut Transaction) -> Result<bool, ApiError> {
+    pub fn creates(&self, request: &EngineRequest<'_>, view: &mut MountView) -> Result<bool, ApiError> {
         let Some(exists) = self.action.exists else { return Ok(false) };
-        Ok(!exists(&EngineRequest { route: self.path, ..*request }, txn)?)
+        Ok(!exists(&EngineRequest { route: self.path, ..*request }, view)?)
     }
 }
 
@@ -92,13 +90,13 @@ impl EngineRoute {
 pub fn dispatch(
     routes: &[EngineRoute],
     request: &EngineRequest<'_>,
-    txn: &mut Transaction,
+    view: &mut MountView,
 ) -> Result<ResponseBody, ApiError> {
     let route = route::find(routes, request.path, request.operation())?;
     let request = EngineRequest { route: route.path, ..*request };
-    if let Some(prepare) = route.action.prepare.filter(|_| !txn.is_prepared()) {
-        return Err(txn.prepare(|txn| prepare(&request, txn)));
+    if let Some(prepare) = route.action.prepare {
+        view.prepare(|view| prepare(&request, view))?;
     }
-    let body = (route.action.run)(&request, txn)?;
+    let body = (route.action.run)(&request, view)?;
     Ok(route.add_field_warnings(body, request.original, request.path))
 }

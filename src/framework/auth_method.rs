@@ -1,13 +1,11 @@
 //! The trait of auth methods, and the response to a login.
 
-use super::{Engine, EngineRequest};
+use super::{Engine, EngineRequest, MountView};
 use crate::{
-    barrier::MountId,
     logical::{
         error::ApiError,
         response::{Logical, ResponseBody},
     },
-    state::transaction::Transaction,
     token::{self, TokenRecord, TokenRequest},
 };
 
@@ -17,11 +15,8 @@ pub trait AuthMethod: Engine {
     ///
     /// # Errors
     /// When the state cannot be read.
-    fn login_role(
-        &self,
-        login: &EngineRequest<'_>,
-        txn: &mut Transaction,
-    ) -> Result<Option<String>, ApiError>;
+    fn login_role(&self, login: &EngineRequest<'_>, view: &mut MountView)
+    -> Result<Option<String>, ApiError>;
 
     /// Returns the token with the current settings of its role. The caller then renews it.
     ///
@@ -31,7 +26,7 @@ pub trait AuthMethod: Engine {
         &self,
         request: &EngineRequest<'_>,
         token: &TokenRecord,
-        txn: &mut Transaction,
+        view: &mut MountView,
     ) -> Result<TokenRecord, ApiError>;
 
     /// Whether the method locks out users after failed logins.
@@ -39,18 +34,6 @@ pub trait AuthMethod: Engine {
     /// If so, it counts them with [`FailedLogins`](super::lockout::FailedLogins).
     fn has_lockout(&self) -> bool {
         false
-    }
-
-    /// Deletes a record of this method, such as a secret ID, if it has expired.
-    ///
-    /// `record` is the value in [`Lease::AuthRecord`].
-    ///
-    /// # Errors
-    /// When the state cannot be read.
-    ///
-    /// [`Lease::AuthRecord`]: crate::lease::Lease::AuthRecord
-    fn expire(&self, _mount: MountId, _record: &[String], _txn: &mut Transaction) -> Result<(), ApiError> {
-        Ok(())
     }
 }
 
@@ -63,12 +46,12 @@ pub trait AuthMethod: Engine {
 pub fn login_response(
     login: &EngineRequest<'_>,
     mut token: TokenRequest,
-    txn: &mut Transaction,
+    view: &mut MountView,
 ) -> Result<ResponseBody, ApiError> {
     let mount = login.mount.path.trim_start_matches("auth/").trim_end_matches('/').replace('/', "-");
     let name = format!("{mount}-{}", token.display_name);
     token.display_name = name.strip_suffix('-').unwrap_or(&name).to_owned();
-    let issued = token::issue(txn, login.unsealed, token)?;
+    let issued = token::issue(view.txn, login.unsealed, token)?;
     let auth = Some(Box::new(issued.auth()));
     Ok(ResponseBody::Logical(Logical { auth, warnings: issued.warnings, ..Logical::default() }))
 }

@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 
-use super::{EngineRoute, dispatch, route};
+use super::{EngineRoute, MountView, dispatch, route};
 use crate::{
     config::LockoutConfig,
     logical::{
@@ -13,7 +13,7 @@ use crate::{
     secret::{SecretBytes, SecretString},
     state::{
         mounts::{LeaseLimits, MountEntry},
-        transaction::{ListEntry, Transaction},
+        transaction::ListEntry,
     },
     token::{TokenHash, TokenRecord, Unsealed, token_hash},
 };
@@ -26,6 +26,8 @@ pub struct Description {
     ///
     /// It differs from the name only if there are several versions.
     pub type_name: &'static str,
+    /// Feature level of the first release that has the engine. Below it, clients cannot enable it.
+    pub feature_level: u32,
     /// First paragraph of `path-help`.
     pub help: &'static str,
     /// The paths below a mount. The first one that matches a request handles it.
@@ -41,8 +43,8 @@ pub trait Engine: Sync {
     ///
     /// # Errors
     /// The error for the client.
-    fn handle(&self, request: &EngineRequest<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
-        dispatch(&self.description().routes, request, txn)
+    fn handle(&self, request: &EngineRequest<'_>, view: &mut MountView) -> Result<ResponseBody, ApiError> {
+        dispatch(&self.description().routes, request, view)
     }
 
     /// Returns the stored form of the name in `<folder>/<name>`. `None` if it has only one form.
@@ -60,13 +62,24 @@ pub trait Engine: Sync {
         Err(ApiError::invalid("only kv mounts have a version"))
     }
 
+    /// Runs a task from [`MountView::schedule`] on the leader. Its writes take effect exactly once.
+    ///
+    /// Like a handler, it may be called several times and must not wait. Slow work belongs in
+    /// [`MountView::prepare`]. A periodic task schedules itself again.
+    ///
+    /// # Errors
+    /// After an error, its writes are discarded and it runs again later.
+    fn run_task(&self, _task: &[&str], _view: &mut MountView) -> Result<(), ApiError> {
+        Err(ApiError::invalid("unknown task"))
+    }
+
     /// Deletes some records that are no longer needed. Returns true if there may be more.
     ///
     /// The leader calls this in the background.
     ///
     /// # Errors
     /// When the state cannot be read.
-    fn collect_garbage(&self, _mount: &MountEntry, _txn: &mut Transaction) -> Result<bool, ApiError> {
+    fn collect_garbage(&self, _view: &mut MountView) -> Result<bool, ApiError> {
         Ok(false)
     }
 }
@@ -83,7 +96,7 @@ pub struct EngineRequest<'a> {
     /// Default and maximum TTL that apply to the mount.
     pub limits: LeaseLimits,
     /// Keys of the unsealed vault.
-    pub unsealed: &'a Unsealed,
+    pub(super) unsealed: &'a Unsealed,
     /// Token of the client. `None` on public paths and for logins.
     pub caller: Option<&'a TokenRecord>,
     /// Lockout settings of the configuration file, which apply unless the mount was tuned.

@@ -8,15 +8,13 @@
 use bincode::{Decode, Encode};
 use serde_json::{Map, Value, json};
 
+use super::MountView;
 use crate::{
-    barrier::MountId,
     config::{LockoutConfig, UserLockouts},
-    logical::{codec, error::ApiError, fields::Fields},
+    logical::{error::ApiError, fields::Fields, record::record},
     secret::random_array,
-    state::{
-        mounts::MountEntry,
-        transaction::{Transaction, kind},
-    },
+    state::{mounts::MountEntry, transaction::Transaction},
+    token::Unsealed,
 };
 
 const CONFIG_PATH: [&str; 1] = ["lockout-config"];
@@ -24,11 +22,12 @@ const CONFIG_PATH: [&str; 1] = ["lockout-config"];
 /// logins at the same time rarely conflict.
 const UNKNOWN_RECORDS: u16 = 4_096;
 
+record!(LockoutConfig);
+
 impl LockoutConfig {
     /// The setting of a mount, if it was changed.
-    fn stored(mount: MountId, txn: &mut Transaction) -> Result<Option<Self>, ApiError> {
-        let bytes = txn.get(mount, &CONFIG_PATH, kind::ENGINE)?;
-        bytes.map(|bytes| codec::decode(&bytes)).transpose()
+    fn stored(view: &mut MountView) -> Result<Option<Self>, ApiError> {
+        view.get(&CONFIG_PATH)
     }
 
     /// Changes the lockout settings of an auth mount. `sent` is its new `user_lockout_config`.
@@ -37,13 +36,8 @@ impl LockoutConfig {
     ///
     /// # Errors
     /// [`ApiError::Invalid`] for an invalid setting.
-    pub fn tune(
-        mount: MountId,
-        sent: &Fields<'_>,
-        server: Self,
-        txn: &mut Transaction,
-    ) -> Result<(), ApiError> {
-        let mut config = Self::stored(mount, txn)?.unwrap_or(server);
+    pub fn tune(sent: &Fields<'_>, server: Self, view: &mut MountView) -> Result<(), ApiError> {
+        let mut config = Self::stored(view)?.unwrap_or(server);
         // The CLI sends all settings. An empty text means no change. As in Vault, 0 is the setting
         // of the server, and only `lockout_disable` switches the lockout off.
         let given = |name: &str| sent.value(name).is_some_and(|value| value.as_str() != Some(""));
@@ -62,7 +56,7 @@ impl LockoutConfig {
             }
         }
         config.disabled = sent.flag("lockout_disable")?.unwrap_or(config.disabled);
-        txn.put(mount, &CONFIG_PATH, kind::ENGINE, codec::encode(&config)?)
+        view.put(&CONFIG_PATH, &config)
     }
 
     /// Returns the lockout settings of an auth mount as JSON fields for `sys/auth/<path>/tune`.
@@ -71,8 +65,8 @@ impl LockoutConfig {
     ///
     /// # Errors
     /// When they cannot be read.
-    pub fn fields(mount: MountId, txn: &mut Transaction) -> Result<Vec<(String, Value)>, ApiError> {
-        let Some(config) = Self::stored(mount, txn)? else { return Ok(Vec::new()) };
+    pub fn fields(view: &mut MountView) -> Result<Vec<(String, Value)>, ApiError> {
+        let Some(config) = Self::stored(view)? else { return Ok(Vec::new()) };
         let fields: [(&str, Value); 4] = [
             ("user_lockout_counter_reset_duration", config.reset_s.into()),
             ("user_lockout_disable", config.disabled.into()),
@@ -88,10 +82,10 @@ struct Failures {
     count: u32,
     latest_ms: u64,
 }
+record!(Failures);
 
 /// The replicated count of a user's failed logins. All unknown users of a mount share some counts.
 pub(crate) struct FailedLogins {
-    mount: MountId,
     record: String,
     failures: Option<Failures>,
     config: LockoutConfig,
@@ -102,19 +96,17 @@ impl FailedLogins {
     ///
     /// `server` has the settings of the configuration file.
     pub fn load(
-        mount: MountId,
         name: &str,
         is_known: bool,
         server: LockoutConfig,
-        txn: &mut Transaction,
+        view: &mut MountView,
     ) -> Result<Self, ApiError> {
         let record = match is_known {
             true => format!("user:{name}"),
             false => format!("unknown:{}", u16::from_be_bytes(random_array()) % UNKNOWN_RECORDS),
         };
-        let bytes = txn.get(mount, &["lockout", &record], kind::ENGINE)?;
-        let failures = bytes.map(|bytes| codec::decode(&bytes)).transpose()?;
-        Ok(Self { mount, record, failures, config: LockoutConfig::stored(mount, txn)?.unwrap_or(server) })
+        let failures = view.get(&["lockout", &record])?;
+        Ok(Self { record, failures, config: LockoutConfig::stored(view)?.unwrap_or(server) })
     }
 
     /// Whether the user is locked out at the time `now_ms`.
@@ -135,8 +127,8 @@ impl FailedLogins {
     /// Counts a failed login, which can lock the user out.
     ///
     /// During a lockout it does not count, but is written, because the response must take as long.
-    pub fn add(&self, txn: &mut Transaction) -> Result<(), ApiError> {
-        let now_ms = txn.now_ms();
+    pub fn add(&self, view: &mut MountView) -> Result<(), ApiError> {
+        let now_ms = view.now_ms();
         let mut failures = self.failures.clone().unwrap_or_default();
         if !self.is_locked(now_ms) {
             let lockout_is_over = failures.count >= self.config.threshold;
@@ -150,13 +142,13 @@ impl FailedLogins {
                 metrics::counter!("keystead_auth_lockouts_total").increment(1);
             }
         }
-        txn.put(self.mount, &["lockout", &self.record], kind::ENGINE, codec::encode(&failures)?)
+        view.put(&["lockout", &self.record], &failures)
     }
 
     /// Deletes the count of failed logins, which ends a lockout.
-    pub fn reset(&self, txn: &mut Transaction) -> Result<(), ApiError> {
+    pub fn reset(&self, view: &mut MountView) -> Result<(), ApiError> {
         match self.failures {
-            Some(_) => txn.delete(self.mount, &["lockout", &self.record]),
+            Some(_) => view.delete(&["lockout", &self.record]),
             None => Ok(()),
         }
     }
@@ -168,16 +160,12 @@ fn has_passed(from_ms: u64, seconds: u64, now_ms: u64) -> bool {
 }
 
 /// Names of the users of a mount that are locked out.
-fn locked_users_of(
-    mount: MountId,
-    server: LockoutConfig,
-    txn: &mut Transaction,
-) -> Result<Vec<String>, ApiError> {
-    let now_ms = txn.now_ms();
+fn locked_users_of(server: LockoutConfig, view: &mut MountView) -> Result<Vec<String>, ApiError> {
+    let now_ms = view.now_ms();
     let mut locked = Vec::new();
-    for name in txn.list(mount, &["lockout"])? {
+    for name in view.list(&["lockout"])? {
         let Some(user) = name.name.strip_prefix("user:") else { continue };
-        if FailedLogins::load(mount, user, true, server, txn)?.is_locked(now_ms) {
+        if FailedLogins::load(user, true, server, view)?.is_locked(now_ms) {
             locked.push(user.to_owned());
         }
     }
@@ -191,11 +179,12 @@ fn locked_users_of(
 pub fn locked_users<'m>(
     mounts: impl Iterator<Item = &'m MountEntry>,
     server: &UserLockouts,
+    unsealed: &Unsealed,
     txn: &mut Transaction,
 ) -> Result<Map<String, Value>, ApiError> {
     let (mut accessors, mut total) = (Vec::new(), 0);
     for mount in mounts {
-        let names = locked_users_of(mount.id, server.of(&mount.engine), txn)?;
+        let names = locked_users_of(server.of(&mount.engine), &mut MountView::new(mount, unsealed, txn))?;
         if !names.is_empty() {
             total += names.len();
             accessors.push(json!({
@@ -216,6 +205,6 @@ pub fn locked_users<'m>(
 ///
 /// # Errors
 /// When the state cannot be read.
-pub fn unlock(mount: MountId, name: &str, txn: &mut Transaction) -> Result<(), ApiError> {
-    FailedLogins::load(mount, name, true, LockoutConfig::default(), txn)?.reset(txn)
+pub fn unlock(name: &str, view: &mut MountView) -> Result<(), ApiError> {
+    FailedLogins::load(name, true, LockoutConfig::default(), view)?.reset(view)
 }

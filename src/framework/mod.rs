@@ -1,6 +1,7 @@
 //! What secrets engines and auth methods are built from.
 //!
-//! Reading order: [`Engine`], [`mod@route`], [`AuthMethod`]. `CONTRIBUTING.md` has an example.
+//! Reading order: [`Engine`], [`mod@route`], [`MountView`], [`AuthMethod`]. `CONTRIBUTING.md` has
+//! an example.
 
 mod action;
 mod auth_method;
@@ -10,10 +11,12 @@ pub mod lockout;
 pub mod openapi;
 pub mod route;
 pub mod token_params;
+mod view;
 
 pub use self::{
     action::{EngineRoute, dispatch, reads, writes},
     auth_method::{AuthMethod, login_response},
     engine::{Description, Engine, EngineRequest, list_response, to_json_bytes},
     route::{Access, route},
+    view::MountView,
 };

@@ -1,4 +1,4 @@
-//! Leases: when tokens and records of auth methods expire, and how they are revoked by prefix.
+//! Leases: when tokens expire, and how they are revoked by prefix.
 //!
 //! Each lease has a record at `lease/<path of the request that created it>/<id>`, so that all
 //! leases of a path can be listed and revoked together. Another record, `due/<minute>/<id>`, says
@@ -14,7 +14,11 @@ use keystead_storage::{Child, EncryptedState, FolderKey, RecordKey};
 
 use super::{
     logical::{error::ApiError, record::record, response::ResponseBody},
-    state::transaction::{Transaction, storage_error},
+    state::{
+        mounts::MountTable,
+        tasks::Task,
+        transaction::{Transaction, storage_error},
+    },
     token::Unsealed,
     token::{self, TokenHash, TokenRecord},
 };
@@ -50,14 +54,14 @@ const MAX_READS: usize = 500;
 pub enum Lease {
     /// A token.
     Token(TokenHash),
-    /// A record of an auth method that expires, such as a secret ID. Clients do not see it as a
-    /// lease.
+    /// A secret ID that expires. Only earlier releases write this. It becomes a [`Task`] when it is
+    /// due.
     AuthRecord {
         /// The name of the auth method.
         method: String,
         /// The mount of the auth method.
         mount: MountId,
-        /// The name of the record, as defined by the auth method.
+        /// The name of the task.
         record: Vec<String>,
     },
 }
@@ -181,8 +185,6 @@ pub fn due_minute(expires_ms: u64) -> u64 {
 }
 
 /// Returns the storage path of the record from which the leader knows when a token expires.
-///
-/// For a secret ID, `hash` is the hash of the secret ID.
 pub fn due_path(minute: u64, hash: &TokenHash) -> Vec<String> {
     vec!["due".to_owned(), format!("{minute:010}"), hex::encode(hash)]
 }
@@ -217,9 +219,6 @@ struct PrefixPosition {
     pending: Vec<(FolderKey, Option<Child>)>,
 }
 
-/// A function that deletes an expired record of the auth method with this name.
-pub(crate) type ExpireRecord = fn(&str, MountId, &[String], &mut Transaction) -> Result<(), ApiError>;
-
 impl LeaseCleanup {
     /// Returns transactions that delete some expired or revoked leases, and whether more remain.
     ///
@@ -229,7 +228,6 @@ impl LeaseCleanup {
         unsealed: &Unsealed,
         state: &dyn EncryptedState,
         begin: impl Fn() -> Transaction,
-        expire_record: ExpireRecord,
     ) -> Result<(Vec<Transaction>, bool), ApiError> {
         let mut txn = begin();
         let mut others = Vec::new();
@@ -240,7 +238,7 @@ impl LeaseCleanup {
             others.push(other);
         }
         let mut expired = Vec::new();
-        let mut found = revoke_expired(&mut self.position, &mut txn, &begin, &mut expired, expire_record)?;
+        let mut found = revoke_expired(&mut self.position, &mut txn, &begin, &mut expired)?;
         others.append(&mut expired);
         others.push(txn);
         // Expiry can go on without end under load, so it must not keep revoked prefixes waiting.
@@ -300,7 +298,6 @@ fn revoke_expired(
     txn: &mut Transaction,
     begin: impl Fn() -> Transaction,
     others: &mut Vec<Transaction>,
-    expire_record: ExpireRecord,
 ) -> Result<bool, ApiError> {
     let now_ms = txn.now_ms();
     let present = due_minute(now_ms);
@@ -318,7 +315,7 @@ fn revoke_expired(
         let names = txn.more_names(MountId::VAULT, &["due", &folder], &mut position.after, MAX_LEASES)?;
         if !names.is_empty() {
             for name in names {
-                expire(&folder, &name.name, now_ms, txn, expire_record)?;
+                expire(&folder, &name.name, now_ms, txn)?;
             }
             position.store(txn)?;
             let behind = present.saturating_sub(position.next);
@@ -331,7 +328,7 @@ fn revoke_expired(
                 for name in
                     other.more_names(MountId::VAULT, &["due", &folder], &mut position.after, MAX_LEASES)?
                 {
-                    expire(&folder, &name.name, now_ms, &mut other, expire_record)?;
+                    expire(&folder, &name.name, now_ms, &mut other)?;
                 }
                 others.push(other);
             }
@@ -372,19 +369,18 @@ impl ExpiryPosition {
 }
 
 /// Revokes an expired lease, or moves it to the minute in which it expires now.
-fn expire(
-    folder: &str,
-    name: &str,
-    now_ms: u64,
-    txn: &mut Transaction,
-    expire_record: ExpireRecord,
-) -> Result<(), ApiError> {
+fn expire(folder: &str, name: &str, now_ms: u64, txn: &mut Transaction) -> Result<(), ApiError> {
     let filed = txn.load(&["due", folder, name])?;
     txn.delete(MountId::VAULT, &["due", folder, name])?;
     let hash = match filed.map(|DueLease(lease)| lease) {
         Some(Lease::Token(hash)) => hash,
-        Some(Lease::AuthRecord { method, mount, record }) => {
-            return expire_record(&method, mount, &record, txn);
+        Some(Lease::AuthRecord { mount, record, .. }) => {
+            let table = MountTable::load(txn)?;
+            let mut all = table.mounts.iter().chain(table.disabled.iter().map(|disabled| &disabled.mount));
+            return match all.any(|known| known.id == mount) {
+                true => Task::new(0, record).schedule(mount, txn),
+                false => Ok(()),
+            };
         }
         None => return Ok(()),
     };

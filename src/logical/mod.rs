@@ -6,7 +6,6 @@
 //! that a client has sent.
 
 pub mod client_address;
-pub mod codec;
 pub mod error;
 pub mod fields;
 pub mod glob;

@@ -15,10 +15,15 @@ use crate::{
         Progress,
         test_replica::{Fault, TestNode, cluster, leader, logical, request},
     },
-    logical::{error::ApiError, record::Record, request::Operation, response::ResponseBody},
+    logical::{
+        error::ApiError,
+        record::{Record, kind},
+        request::Operation,
+        response::ResponseBody,
+    },
     state::{
         mounts::MountTable,
-        transaction::{Transaction, kind, seal_record},
+        transaction::{Transaction, seal_record},
     },
     token::TokenRecord,
 };

@@ -159,6 +159,12 @@ impl MountEntry {
         LeaseLimits { default_s: or_server(self.default_lease_ttl_s, server.default_s).min(max_s), max_s }
     }
 
+    /// Changes a mount from KV version 1 to 2 at the time `now_ms`.
+    pub fn upgrade_kv(&mut self, now_ms: u64) {
+        "kv-v2".clone_into(&mut self.engine);
+        self.kv_upgrade = Some(KvUpgrade { records: MountId(new_request_id().0), upgraded_ms: now_ms });
+    }
+
     /// Returns the ids below which the records of this mount are stored.
     /// There is a second one after a KV upgrade.
     pub fn record_roots(&self) -> impl Iterator<Item = MountId> {

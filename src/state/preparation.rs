@@ -83,7 +83,8 @@ mod tests {
     use crate::{
         barrier::MountId,
         core::{node::Node, test_replica::leader},
-        state::transaction::{Transaction, kind, seal_record},
+        logical::record::kind,
+        state::transaction::{Transaction, seal_record},
     };
 
     #[tokio::test]

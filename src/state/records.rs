@@ -6,9 +6,8 @@ use keystead_storage::{EncryptedState, RecordKey, StorageError, Version};
 
 use crate::{
     barrier::{Barrier, MountId},
-    logical::{error::ApiError, uuid},
+    logical::{error::ApiError, record::kind, uuid},
     seal::{SealConfig, SealConfigError},
-    state::transaction::kind,
 };
 
 const SEAL_CONFIG: &str = "seal-config";

@@ -23,10 +23,14 @@ use super::{
     fair_queue::{FairQueue, Permit},
     preparation::{Preparation, Prepared},
 };
-pub use crate::logical::record::kind;
 use crate::{
     barrier::{Barrier, MountId, RecordType},
-    logical::{error::ApiError, page::Page, record::Record, response::Response},
+    logical::{
+        error::ApiError,
+        page::Page,
+        record::{Record, kind},
+        response::Response,
+    },
     secret::SecretBytes,
 };
 

@@ -6,6 +6,7 @@ use super::{TokenCache, TokenKey};
 use crate::{
     barrier::{Barrier, VaultId},
     quota::LeaseCounter,
+    state::parsed_cache::ParsedCache,
 };
 
 /// Keys and caches that exist only while this node is unsealed.
@@ -25,6 +26,8 @@ pub struct Unsealed {
     pub token_key: TokenKey,
     /// Cache of the records of recently used tokens.
     pub tokens: TokenCache,
+    /// Cache of the values that engines build from their records, such as parsed keys.
+    pub parsed: ParsedCache,
     /// Enforces the lease count quotas for new tokens.
     pub leases: LeaseCounter,
 }

@@ -13,10 +13,9 @@ use serde::Deserialize;
 
 use self::{role::Role, secret_id::SecretId};
 use crate::{
-    barrier::MountId,
     framework::{
-        Access, AuthMethod, Description, Engine, EngineRequest, lockout::FailedLogins, login_response, reads,
-        route, writes,
+        Access, AuthMethod, Description, Engine, EngineRequest, MountView, lockout::FailedLogins,
+        login_response, reads, route, writes,
     },
     logical::{
         client_address::{matches_cidrs, without_host_masks},
@@ -26,7 +25,6 @@ use crate::{
         response::ResponseBody,
     },
     secret::SecretString,
-    state::{mounts::MountEntry, transaction::Transaction},
     token::TokenRecord,
 };
 
@@ -39,6 +37,7 @@ pub struct AppRole;
 static DESCRIPTION: LazyLock<Description> = LazyLock::new(|| Description {
     name: "approle",
     type_name: "approle",
+    feature_level: 1,
     help: "Machines log in with the ID of a role and a secret ID.",
     routes: vec![
         route("login", &[Update], Access::Login, writes(login)),
@@ -103,18 +102,22 @@ impl Engine for AppRole {
         (folder == "role").then(|| name.to_lowercase())
     }
 
+    fn run_task(&self, task: &[&str], view: &mut MountView) -> Result<(), ApiError> {
+        secret_id::expire(task, view)
+    }
+
     /// Deletes the secret IDs of deleted roles.
-    fn collect_garbage(&self, mount: &MountEntry, txn: &mut Transaction) -> Result<bool, ApiError> {
-        let Some(role) = txn.some_names(mount.id, &["deleted"], 1)?.pop() else { return Ok(false) };
+    fn collect_garbage(&self, view: &mut MountView) -> Result<bool, ApiError> {
+        let Some(role) = view.some_names(&["deleted"], 1)?.pop() else { return Ok(false) };
         let mut is_empty = true;
         for folder in ["secret-id", "accessor"] {
-            for name in txn.some_names(mount.id, &[folder, &role.name], GARBAGE_STEP)? {
+            for name in view.some_names(&[folder, &role.name], GARBAGE_STEP)? {
                 is_empty = false;
-                txn.delete(mount.id, &[folder, &role.name, &name.name])?;
+                view.delete(&[folder, &role.name, &name.name])?;
             }
         }
         if is_empty {
-            txn.delete(mount.id, &["deleted", &role.name])?;
+            view.delete(&["deleted", &role.name])?;
         }
         Ok(true)
     }
@@ -124,20 +127,20 @@ impl AuthMethod for AppRole {
     fn login_role(
         &self,
         login: &EngineRequest<'_>,
-        txn: &mut Transaction,
+        view: &mut MountView,
     ) -> Result<Option<String>, ApiError> {
         let LoginFields { role_id, .. } = login.original.fields()?;
-        Ok(Role::by_role_id(role_id.trim(), login, txn)?.map(|role| role.name))
+        Ok(Role::by_role_id(role_id.trim(), login, view)?.map(|role| role.name))
     }
 
     fn renew(
         &self,
-        request: &EngineRequest<'_>,
+        _request: &EngineRequest<'_>,
         token: &TokenRecord,
-        txn: &mut Transaction,
+        view: &mut MountView,
     ) -> Result<TokenRecord, ApiError> {
         let name = token.meta.get("role_name").map(String::as_str).unwrap_or_default();
-        match Role::load(request.mount.id, name, txn)? {
+        match Role::load(name, view)? {
             Some(role) => Ok(role.token.renewed(token)),
             None => Err(ApiError::invalid("the role of this token does not exist any more")),
         }
@@ -146,16 +149,12 @@ impl AuthMethod for AppRole {
     fn has_lockout(&self) -> bool {
         true
     }
-
-    fn expire(&self, mount: MountId, record: &[String], txn: &mut Transaction) -> Result<(), ApiError> {
-        secret_id::expire(mount, record, txn)
-    }
 }
 
 fn login(
     request: &EngineRequest<'_>,
     fields: LoginFields,
-    txn: &mut Transaction,
+    view: &mut MountView,
 ) -> Result<ResponseBody, ApiError> {
     let role_id = fields.role_id.trim();
     if role_id.is_empty() {
@@ -163,12 +162,12 @@ fn login(
     }
     // An unknown role ID is treated like a role without secret IDs, so that the responses are the
     // same.
-    let role = Role::by_role_id(role_id, request, txn)?.unwrap_or_else(|| Role::new(""));
+    let role = Role::by_role_id(role_id, request, view)?.unwrap_or_else(|| Role::new(""));
     let address = request.original.client_address.as_str();
     let mut token = role.token.token_request(&role.name, request);
     if role.bind_secret_id {
         let secret = fields.secret_id.as_ref().map_or("", |secret| secret.expose().trim());
-        let secret_id = check_secret_id(&role, secret, request, txn)?;
+        let secret_id = check_secret_id(&role, secret, request, view)?;
         token.meta = secret_id.metadata;
         if !secret_id.token_cidrs.is_empty() {
             token.bound_cidrs = without_host_masks(&secret_id.token_cidrs);
@@ -181,7 +180,7 @@ fn login(
         return Err(ApiError::PermissionDenied);
     }
     token.meta.insert("role_name".to_owned(), role.name);
-    login_response(request, token, txn)
+    login_response(request, token, view)
 }
 
 /// Checks the secret ID of a login. Wrong ones count towards the lockout of the role.
@@ -189,29 +188,28 @@ fn check_secret_id(
     role: &Role,
     secret: &str,
     request: &EngineRequest<'_>,
-    txn: &mut Transaction,
+    view: &mut MountView,
 ) -> Result<SecretId, ApiError> {
     if secret.is_empty() {
         return Err(ApiError::invalid("missing secret_id"));
     }
-    let failed_logins =
-        FailedLogins::load(request.mount.id, &role.lockout_name(), true, request.lockout, txn)?;
-    if failed_logins.is_locked(txn.now_ms()) {
+    let failed_logins = FailedLogins::load(&role.lockout_name(), true, request.lockout, view)?;
+    if failed_logins.is_locked(view.now_ms()) {
         return Err(ApiError::unauthenticated());
     }
-    let Some(found) = secret_id::use_for_login(role, secret, request, txn)? else {
+    let Some(found) = secret_id::use_for_login(role, secret, request, view)? else {
         // Unknown role IDs are not counted, so that clients without credentials store nothing.
         if !role.name.is_empty() && !failed_logins.is_disabled() {
-            failed_logins.add(txn)?;
-            txn.keep_writes();
+            failed_logins.add(view)?;
+            view.keep_writes();
         }
         return Err(ApiError::invalid("invalid role or secret ID"));
     };
-    failed_logins.reset(txn)?;
+    failed_logins.reset(view)?;
     Ok(found)
 }
 
-fn tidy(_request: &EngineRequest<'_>, _: NoFields, _txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn tidy(_request: &EngineRequest<'_>, _: NoFields, _view: &mut MountView) -> Result<ResponseBody, ApiError> {
     Ok(ResponseBody::NoContent.with_warnings(vec![
         "Nothing to tidy: a secret ID and its accessor are written and removed together.".to_owned(),
     ]))

@@ -7,20 +7,18 @@ use serde_json::{Map, Value};
 
 use crate::{
     auth::userpass::canonical_username,
-    barrier::MountId,
     framework::{
-        EngineRequest, list_response, lockout,
+        EngineRequest, MountView, list_response, lockout,
         token_params::{TokenFields, TokenParams, check_cidrs},
     },
     logical::{
-        codec,
         error::ApiError,
         fields::{self, AnyFields, NoFields, Ttl},
+        record::record,
         request::new_request_id,
         response::ResponseBody,
         uuid,
     },
-    state::transaction::{Transaction, kind},
 };
 
 #[derive(Deserialize, JsonSchema)]
@@ -89,6 +87,17 @@ pub struct Role {
     /// The `token_*` fields.
     pub token: TokenParams,
 }
+record!(Role);
+
+/// The record that leads from a role ID to the name of its role.
+#[derive(Encode, Decode)]
+struct RoleName(String);
+record!(RoleName);
+
+/// The record that marks a deleted role whose secret IDs still have to be deleted.
+#[derive(Encode, Decode)]
+struct Deleted;
+record!(Deleted);
 
 impl Role {
     /// Creates a role with default settings and a random role ID.
@@ -107,19 +116,18 @@ impl Role {
     }
 
     /// Reads a role from storage. `name` is in lower case.
-    pub fn load(mount: MountId, name: &str, txn: &mut Transaction) -> Result<Option<Self>, ApiError> {
-        let bytes = txn.get(mount, &["role", name], kind::ENGINE)?;
-        bytes.map(|bytes| codec::decode(&bytes)).transpose()
+    pub fn load(name: &str, view: &mut MountView) -> Result<Option<Self>, ApiError> {
+        view.get(&["role", name])
     }
 
-    fn store(&self, mount: MountId, txn: &mut Transaction) -> Result<(), ApiError> {
+    fn store(&self, view: &mut MountView) -> Result<(), ApiError> {
         let constrained = self.bind_secret_id
             || !self.secret_id_bound_cidrs.is_empty()
             || !self.token.bound_cidrs.is_empty();
         if !constrained {
             return Err(ApiError::invalid("at least one constraint should be enabled on the role"));
         }
-        txn.put(mount, &["role", &self.name], kind::ENGINE, codec::encode(self)?)
+        view.put(&["role", &self.name], self)
     }
 
     /// Name of the storage folders that hold the role's secret IDs and their accessors.
@@ -173,13 +181,11 @@ impl Role {
     pub fn by_role_id(
         role_id: &str,
         request: &EngineRequest<'_>,
-        txn: &mut Transaction,
+        view: &mut MountView,
     ) -> Result<Option<Self>, ApiError> {
         let Some(hash) = request.secret_hash("role-id", role_id) else { return Ok(None) };
-        let mount = request.mount.id;
-        let found = txn.get(mount, &["role-id", &hex::encode(hash)], kind::ENGINE)?;
-        let Some(bytes) = found else { return Ok(None) };
-        Self::load(mount, &codec::decode::<String>(&bytes)?, txn)
+        let Some(RoleName(name)) = view.get(&["role-id", &hex::encode(hash)])? else { return Ok(None) };
+        Self::load(&name, view)
     }
 
     /// Sets the role ID and writes its index record.
@@ -187,22 +193,18 @@ impl Role {
         &mut self,
         role_id: String,
         request: &EngineRequest<'_>,
-        txn: &mut Transaction,
+        view: &mut MountView,
     ) -> Result<(), ApiError> {
-        let mount = request.mount.id;
         let new = index_name(&role_id, request)?;
-        let existing = txn.get(mount, &["role-id", &new], kind::ENGINE)?;
-        if let Some(bytes) = existing
-            && codec::decode::<String>(&bytes)? != self.name
-        {
+        if view.get(&["role-id", &new])?.is_some_and(|RoleName(name)| name != self.name) {
             return Err(ApiError::invalid("role_id already in use by another role"));
         }
         if role_id != self.role_id {
-            txn.delete(mount, &["role-id", &index_name(&self.role_id, request)?])?;
-            lockout::unlock(mount, &self.lockout_name(), txn)?;
+            view.delete(&["role-id", &index_name(&self.role_id, request)?])?;
+            lockout::unlock(&self.lockout_name(), view)?;
         }
         self.role_id = role_id;
-        txn.put(mount, &["role-id", &new], kind::ENGINE, codec::encode(&self.name)?)
+        view.put(&["role-id", &new], &RoleName(self.name.clone()))
     }
 }
 
@@ -212,18 +214,18 @@ fn missing_role(name: &str) -> ApiError {
 }
 
 /// Returns the role that the request path names, if it exists.
-fn find(request: &EngineRequest<'_>, txn: &mut Transaction) -> Result<Option<Role>, ApiError> {
-    Role::load(request.mount.id, request.param("role_name"), txn)
+fn find(request: &EngineRequest<'_>, view: &mut MountView) -> Result<Option<Role>, ApiError> {
+    Role::load(request.param("role_name"), view)
 }
 
 /// Whether the role that the request path names exists.
-pub(super) fn exists(request: &EngineRequest<'_>, txn: &mut Transaction) -> Result<bool, ApiError> {
-    Ok(find(request, txn)?.is_some())
+pub(super) fn exists(request: &EngineRequest<'_>, view: &mut MountView) -> Result<bool, ApiError> {
+    Ok(find(request, view)?.is_some())
 }
 
 /// Returns the role that the request path names, or a 404 error.
-pub(super) fn role_in_path(request: &EngineRequest<'_>, txn: &mut Transaction) -> Result<Role, ApiError> {
-    find(request, txn)?.ok_or_else(|| missing_role(request.param("role_name")))
+pub(super) fn role_in_path(request: &EngineRequest<'_>, view: &mut MountView) -> Result<Role, ApiError> {
+    find(request, view)?.ok_or_else(|| missing_role(request.param("role_name")))
 }
 
 /// Name of the index record that leads from a role ID to its role.
@@ -237,38 +239,38 @@ fn index_name(role_id: &str, request: &EngineRequest<'_>) -> Result<String, ApiE
 pub(super) fn list(
     request: &EngineRequest<'_>,
     _: NoFields,
-    txn: &mut Transaction,
+    view: &mut MountView,
 ) -> Result<ResponseBody, ApiError> {
-    list_response(txn.list_page(request.mount.id, &["role"], &request.original.page()?)?)
+    list_response(view.list_page(&["role"], &request.original.page()?)?)
 }
 
 /// Returns the settings of a role.
 pub(super) fn read(
     request: &EngineRequest<'_>,
     _: NoFields,
-    txn: &mut Transaction,
+    view: &mut MountView,
 ) -> Result<ResponseBody, ApiError> {
-    find(request, txn)?.map(|role| ResponseBody::data(role.to_json())).ok_or(ApiError::NotFound)
+    find(request, view)?.map(|role| ResponseBody::data(role.to_json())).ok_or(ApiError::NotFound)
 }
 
 /// Creates or changes a role.
 pub(super) fn write(
     request: &EngineRequest<'_>,
     (settings, RoleIdField { role_id }): ((RoleFields, TokenFields), RoleIdField),
-    txn: &mut Transaction,
+    view: &mut MountView,
 ) -> Result<ResponseBody, ApiError> {
-    let found = find(request, txn)?;
+    let found = find(request, view)?;
     let is_new = found.is_none();
     let mut role = found.unwrap_or_else(|| Role::new(request.param("role_name")));
     role.change(settings)?;
     let role_id = Some(role_id).filter(|id| !id.is_empty());
     if is_new {
         role.role_id = role_id.unwrap_or(role.role_id);
-        role.set_role_id(role.role_id.clone(), request, txn)?;
+        role.set_role_id(role.role_id.clone(), request, view)?;
     } else if let Some(role_id) = role_id {
-        role.set_role_id(role_id, request, txn)?;
+        role.set_role_id(role_id, request, view)?;
     }
-    role.store(request.mount.id, txn)?;
+    role.store(view)?;
     let warning = (role.token.max_ttl_s > request.limits.max_s).then(|| {
         "token_max_ttl is greater than the backend mount's maximum TTL value; issued tokens' max TTL value \
          will be truncated"
@@ -281,15 +283,14 @@ pub(super) fn write(
 pub(super) fn delete(
     request: &EngineRequest<'_>,
     _: NoFields,
-    txn: &mut Transaction,
+    view: &mut MountView,
 ) -> Result<ResponseBody, ApiError> {
-    let Some(role) = find(request, txn)? else { return Ok(ResponseBody::NoContent) };
-    let mount = request.mount.id;
-    txn.delete(mount, &["role", &role.name])?;
-    txn.delete(mount, &["role-id", &index_name(&role.role_id, request)?])?;
-    lockout::unlock(mount, &role.lockout_name(), txn)?;
+    let Some(role) = find(request, view)? else { return Ok(ResponseBody::NoContent) };
+    view.delete(&["role", &role.name])?;
+    view.delete(&["role-id", &index_name(&role.role_id, request)?])?;
+    lockout::unlock(&role.lockout_name(), view)?;
     // Its secret IDs are unusable from now on. The garbage collection deletes them.
-    txn.put(mount, &["deleted", &role.folder()], kind::ENGINE, vec![1])?;
+    view.put(&["deleted", &role.folder()], &Deleted)?;
     Ok(ResponseBody::NoContent)
 }
 
@@ -297,9 +298,9 @@ pub(super) fn delete(
 pub(super) fn read_role_id(
     request: &EngineRequest<'_>,
     _: NoFields,
-    txn: &mut Transaction,
+    view: &mut MountView,
 ) -> Result<ResponseBody, ApiError> {
-    let role = find(request, txn)?.ok_or(ApiError::NotFound)?;
+    let role = find(request, view)?.ok_or(ApiError::NotFound)?;
     Ok(ResponseBody::data(Map::from_iter([("role_id".to_owned(), role.role_id.into())])))
 }
 
@@ -307,14 +308,14 @@ pub(super) fn read_role_id(
 pub(super) fn write_role_id(
     request: &EngineRequest<'_>,
     RoleIdField { role_id: id }: RoleIdField,
-    txn: &mut Transaction,
+    view: &mut MountView,
 ) -> Result<ResponseBody, ApiError> {
-    let mut role = role_in_path(request, txn)?;
+    let mut role = role_in_path(request, view)?;
     if id.is_empty() {
         return Err(ApiError::invalid("missing role_id"));
     }
-    role.set_role_id(id, request, txn)?;
-    role.store(request.mount.id, txn)?;
+    role.set_role_id(id, request, view)?;
+    role.store(view)?;
     Ok(ResponseBody::NoContent)
 }
 
@@ -333,10 +334,10 @@ fn field(request: &EngineRequest<'_>) -> Result<(&'static str, &'static str), Ap
 pub(super) fn read_field(
     request: &EngineRequest<'_>,
     _: NoFields,
-    txn: &mut Transaction,
+    view: &mut MountView,
 ) -> Result<ResponseBody, ApiError> {
     let (field, json_name) = field(request)?;
-    let role = find(request, txn)?.ok_or(ApiError::NotFound)?;
+    let role = find(request, view)?.ok_or(ApiError::NotFound)?;
     let value = role.to_json().remove(json_name).unwrap_or_default();
     let path_name = request.param("field").replace('-', "_");
     Ok(ResponseBody::data(Map::from_iter([(path_name, value.clone()), (field.to_owned(), value)])))
@@ -346,10 +347,10 @@ pub(super) fn read_field(
 pub(super) fn write_field(
     request: &EngineRequest<'_>,
     _: AnyFields,
-    txn: &mut Transaction,
+    view: &mut MountView,
 ) -> Result<ResponseBody, ApiError> {
     let (field, _) = field(request)?;
-    let mut role = role_in_path(request, txn)?;
+    let mut role = role_in_path(request, view)?;
     let path_name = request.param("field").replace('-', "_");
     let sent = request
         .original
@@ -361,7 +362,7 @@ pub(super) fn write_field(
         return Err(ApiError::invalid(format!("missing {path_name}")));
     }
     role.change(fields::parse(&sent)?)?;
-    role.store(request.mount.id, txn)?;
+    role.store(view)?;
     Ok(ResponseBody::NoContent)
 }
 
@@ -369,13 +370,13 @@ pub(super) fn write_field(
 pub(super) fn reset_field(
     request: &EngineRequest<'_>,
     _: NoFields,
-    txn: &mut Transaction,
+    view: &mut MountView,
 ) -> Result<ResponseBody, ApiError> {
     let (field, json_name) = field(request)?;
-    let mut role = role_in_path(request, txn)?;
+    let mut role = role_in_path(request, view)?;
     let default = Role::new("").to_json().remove(json_name).filter(|value| !value.is_null());
     let default = default.unwrap_or_else(|| Value::Array(Vec::new()));
     role.change(fields::parse(&Map::from_iter([(field.to_owned(), default)]))?)?;
-    role.store(request.mount.id, txn)?;
+    role.store(view)?;
     Ok(ResponseBody::NoContent)
 }

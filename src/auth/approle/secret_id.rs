@@ -1,7 +1,8 @@
 //! Secret IDs, the secret half of the credentials of AppRole.
 //!
 //! A secret ID has two records: `secret-id/<role>/<keyed hash of the secret ID>`, and
-//! `accessor/<role>/<accessor>`, which leads to the first one.
+//! `accessor/<role>/<accessor>`, which leads to the first one. A scheduled task deletes them when
+//! it expires.
 
 use std::{collections::BTreeMap, net::SocketAddr};
 
@@ -13,22 +14,19 @@ use serde_json::{Map, Value, json};
 
 use super::role::{Role, role_in_path};
 use crate::{
-    barrier::MountId,
     config::IpRange,
-    framework::{EngineRequest, list_response, token_params::check_cidrs},
-    lease::{Lease, due_minute, due_path},
+    framework::{EngineRequest, MountView, list_response, token_params::check_cidrs},
     logical::{
         client_address::matches_cidrs,
-        codec,
         error::ApiError,
         fields::{self, NoFields, Ttl, Unparsed},
         json,
+        record::record,
         response::ResponseBody,
         time::{ZERO_TIME, rfc3339},
         uuid,
     },
     secret::SecretString,
-    state::transaction::{Transaction, kind},
     token::TokenHash,
 };
 
@@ -92,6 +90,12 @@ pub struct SecretId {
     /// Addresses and ranges from which clients can use its tokens. Empty for those of the role.
     pub token_cidrs: Vec<String>,
 }
+record!(SecretId);
+
+/// The record that leads from an accessor to its secret ID.
+#[derive(Encode, Decode)]
+struct AccessorTarget(TokenHash);
+record!(AccessorTarget);
 
 impl SecretId {
     fn to_json(&self) -> Map<String, Value> {
@@ -129,41 +133,24 @@ fn hash_of(role: &Role, secret_id: &str, request: &EngineRequest<'_>) -> Option<
     request.secret_hash(&format!("secret-id/{}", role.folder()), secret_id)
 }
 
-fn load(
-    mount: MountId,
-    folder: &str,
-    hash: &TokenHash,
-    txn: &mut Transaction,
-) -> Result<Option<SecretId>, ApiError> {
-    let bytes = txn.get(mount, &["secret-id", folder, &hex::encode(hash)], kind::ENGINE)?;
-    bytes.map(|bytes| codec::decode(&bytes)).transpose()
+fn load(folder: &str, hash: &TokenHash, view: &mut MountView) -> Result<Option<SecretId>, ApiError> {
+    view.get(&["secret-id", folder, &hex::encode(hash)])
 }
 
-fn store(
-    mount: MountId,
-    folder: &str,
-    hash: &TokenHash,
-    secret_id: &SecretId,
-    txn: &mut Transaction,
-) -> Result<(), ApiError> {
-    let bytes = codec::encode(secret_id)?;
-    txn.put(mount, &["secret-id", folder, &hex::encode(hash)], kind::ENGINE, bytes)
+fn store(folder: &str, hash: &TokenHash, secret_id: &SecretId, view: &mut MountView) -> Result<(), ApiError> {
+    view.put(&["secret-id", folder, &hex::encode(hash)], secret_id)
 }
 
 fn remove(
-    mount: MountId,
     folder: &str,
     hash: &TokenHash,
     secret_id: &SecretId,
-    txn: &mut Transaction,
+    view: &mut MountView,
 ) -> Result<(), ApiError> {
-    txn.delete(mount, &["secret-id", folder, &hex::encode(hash)])?;
-    txn.delete(mount, &["accessor", folder, &secret_id.accessor])?;
-    if let Some(end) = secret_id.expires_ms {
-        let due = due_path(due_minute(end), hash);
-        txn.delete(MountId::VAULT, &[&due[0], &due[1], &due[2]])?;
-    }
-    Ok(())
+    let name = hex::encode(hash);
+    view.delete(&["secret-id", folder, &name])?;
+    view.delete(&["accessor", folder, &secret_id.accessor])?;
+    view.cancel(&[folder, &name])
 }
 
 fn is_valid(secret_id: &SecretId, now_ms: u64) -> bool {
@@ -178,12 +165,12 @@ pub(super) fn use_for_login(
     role: &Role,
     secret: &str,
     request: &EngineRequest<'_>,
-    txn: &mut Transaction,
+    view: &mut MountView,
 ) -> Result<Option<SecretId>, ApiError> {
-    let (mount, folder) = (request.mount.id, role.folder());
+    let folder = role.folder();
     let Some(hash) = hash_of(role, secret, request) else { return Ok(None) };
-    let found = load(mount, &folder, &hash, txn)?;
-    let Some(found) = found.filter(|found| is_valid(found, txn.now_ms())) else { return Ok(None) };
+    let found = load(&folder, &hash, view)?;
+    let Some(found) = found.filter(|found| is_valid(found, view.now_ms())) else { return Ok(None) };
     let address = request.original.client_address.as_str();
     if !matches_cidrs(&found.cidrs, address) {
         let ip = address.parse::<SocketAddr>().map_or_else(|_| "unknown".to_owned(), |a| a.ip().to_string());
@@ -193,10 +180,10 @@ pub(super) fn use_for_login(
     }
     match found.uses_left {
         0 => {}
-        1 => remove(mount, &folder, &hash, &found, txn)?,
+        1 => remove(&folder, &hash, &found, view)?,
         uses => {
-            let left = SecretId { uses_left: uses - 1, updated_ms: txn.now_ms(), ..found.clone() };
-            store(mount, &folder, &hash, &left, txn)?;
+            let left = SecretId { uses_left: uses - 1, updated_ms: view.now_ms(), ..found.clone() };
+            store(&folder, &hash, &left, view)?;
         }
     }
     Ok(Some(found))
@@ -206,37 +193,33 @@ pub(super) fn use_for_login(
 pub(super) fn list_accessors(
     request: &EngineRequest<'_>,
     _: NoFields,
-    txn: &mut Transaction,
+    view: &mut MountView,
 ) -> Result<ResponseBody, ApiError> {
-    let role = role_in_path(request, txn)?;
-    list_response(txn.list_page(
-        request.mount.id,
-        &["accessor", &role.folder()],
-        &request.original.page()?,
-    )?)
+    let role = role_in_path(request, view)?;
+    list_response(view.list_page(&["accessor", &role.folder()], &request.original.page()?)?)
 }
 
 /// Handles `role/<name>/secret-id`: creates a random secret ID.
 pub(super) fn generate(
     request: &EngineRequest<'_>,
     fields: NewFields,
-    txn: &mut Transaction,
+    view: &mut MountView,
 ) -> Result<ResponseBody, ApiError> {
-    let role = role_in_path(request, txn)?;
-    create(&role, uuid::random(), fields, request, txn)
+    let role = role_in_path(request, view)?;
+    create(&role, uuid::random(), fields, request, view)
 }
 
 /// Handles `role/<name>/custom-secret-id`: stores a secret ID that the client has chosen.
 pub(super) fn store_custom(
     request: &EngineRequest<'_>,
     (secret, fields): (SecretIdField, NewFields),
-    txn: &mut Transaction,
+    view: &mut MountView,
 ) -> Result<ResponseBody, ApiError> {
-    let role = role_in_path(request, txn)?;
+    let role = role_in_path(request, view)?;
     if role.bind_secret_id && secret.expose().is_empty() {
         return Err(ApiError::invalid("missing secret_id"));
     }
-    create(&role, secret.expose().to_owned(), fields, request, txn)
+    create(&role, secret.expose().to_owned(), fields, request, view)
 }
 
 fn create(
@@ -244,13 +227,12 @@ fn create(
     secret: String,
     fields: NewFields,
     request: &EngineRequest<'_>,
-    txn: &mut Transaction,
+    view: &mut MountView,
 ) -> Result<ResponseBody, ApiError> {
     if !role.bind_secret_id {
         return Err(ApiError::invalid("bind_secret_id is not set on the role"));
     }
-    let mount = request.mount.id;
-    let now_ms = txn.now_ms();
+    let now_ms = view.now_ms();
     let num_uses = uses(&fields, role)?;
     // As in Vault, the maximum of the mount does not limit a secret ID without a TTL.
     let ttl_s = ttl(&fields, role)?.min(request.limits.max_s);
@@ -269,17 +251,13 @@ fn create(
     let hash = hash_of(role, &secret, request)
         .ok_or_else(|| ApiError::invalid("secret_id must be printable text of a reasonable length"))?;
     let folder = role.folder();
-    if load(mount, &folder, &hash, txn)?.is_some() {
+    if load(&folder, &hash, view)?.is_some() {
         return Err(ApiError::Internal("SecretID is already registered".to_owned()));
     }
-    store(mount, &folder, &hash, &secret_id, txn)?;
-    txn.put(mount, &["accessor", &folder, &secret_id.accessor], kind::ENGINE, codec::encode(&hash)?)?;
+    store(&folder, &hash, &secret_id, view)?;
+    view.put(&["accessor", &folder, &secret_id.accessor], &AccessorTarget(hash))?;
     if let Some(end) = secret_id.expires_ms {
-        let due = due_path(due_minute(end), &hash);
-        let method = request.mount.engine.clone();
-        let record = vec![folder, hex::encode(hash)];
-        let lease = Lease::AuthRecord { method, mount, record };
-        txn.store(&due, &crate::lease::DueLease(lease))?;
+        view.schedule(end, &[&folder, &hex::encode(hash)])?;
     }
     Ok(ResponseBody::data(Map::from_iter([
         ("secret_id".to_owned(), secret.into()),
@@ -377,31 +355,31 @@ fn parse_metadata(text: &str) -> Option<BTreeMap<String, String>> {
 fn find(
     request: &EngineRequest<'_>,
     secret: &str,
-    txn: &mut Transaction,
+    view: &mut MountView,
 ) -> Result<Option<(Role, TokenHash, SecretId)>, ApiError> {
-    let role = role_in_path(request, txn)?;
+    let role = role_in_path(request, view)?;
     if secret.is_empty() {
         return Err(ApiError::invalid("missing secret_id"));
     }
     let Some(hash) = hash_of(&role, secret, request) else { return Ok(None) };
-    find_by_hash(role, hash, request, txn)
+    find_by_hash(role, hash, view)
 }
 
 /// Finds the valid secret ID that the field `secret_id_accessor` names.
 fn find_by_accessor(
     request: &EngineRequest<'_>,
     accessor: &str,
-    txn: &mut Transaction,
+    view: &mut MountView,
 ) -> Result<Option<(Role, TokenHash, SecretId)>, ApiError> {
-    let role = role_in_path(request, txn)?;
+    let role = role_in_path(request, view)?;
     if accessor.is_empty() {
         return Err(ApiError::invalid("missing secret_id_accessor"));
     }
     if accessor.len() > 64 || !accessor.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-') {
         return Ok(None);
     }
-    match txn.get(request.mount.id, &["accessor", &role.folder(), accessor], kind::ENGINE)? {
-        Some(bytes) => find_by_hash(role, codec::decode(&bytes)?, request, txn),
+    match view.get(&["accessor", &role.folder(), accessor])? {
+        Some(AccessorTarget(hash)) => find_by_hash(role, hash, view),
         None => Ok(None),
     }
 }
@@ -409,20 +387,19 @@ fn find_by_accessor(
 fn find_by_hash(
     role: Role,
     hash: TokenHash,
-    request: &EngineRequest<'_>,
-    txn: &mut Transaction,
+    view: &mut MountView,
 ) -> Result<Option<(Role, TokenHash, SecretId)>, ApiError> {
-    let found = load(request.mount.id, &role.folder(), &hash, txn)?;
-    Ok(found.filter(|found| is_valid(found, txn.now_ms())).map(|found| (role, hash, found)))
+    let found = load(&role.folder(), &hash, view)?;
+    Ok(found.filter(|found| is_valid(found, view.now_ms())).map(|found| (role, hash, found)))
 }
 
 /// Returns the settings of the secret ID in the request field `secret_id`.
 pub(super) fn lookup(
     request: &EngineRequest<'_>,
     secret: SecretIdField,
-    txn: &mut Transaction,
+    view: &mut MountView,
 ) -> Result<ResponseBody, ApiError> {
-    match find(request, secret.expose(), txn)? {
+    match find(request, secret.expose(), view)? {
         Some((_, _, secret_id)) => Ok(ResponseBody::data(secret_id.to_json())),
         None => Ok(ResponseBody::NoContent),
     }
@@ -432,9 +409,9 @@ pub(super) fn lookup(
 pub(super) fn lookup_accessor(
     request: &EngineRequest<'_>,
     fields: AccessorField,
-    txn: &mut Transaction,
+    view: &mut MountView,
 ) -> Result<ResponseBody, ApiError> {
-    match find_by_accessor(request, &fields.secret_id_accessor, txn)? {
+    match find_by_accessor(request, &fields.secret_id_accessor, view)? {
         Some((_, _, secret_id)) => Ok(ResponseBody::data(secret_id.to_json())),
         None => {
             Err(ApiError::NotFoundBecause("failed to find accessor entry for secret_id_accessor".to_owned()))
@@ -446,10 +423,10 @@ pub(super) fn lookup_accessor(
 pub(super) fn destroy(
     request: &EngineRequest<'_>,
     secret: SecretIdField,
-    txn: &mut Transaction,
+    view: &mut MountView,
 ) -> Result<ResponseBody, ApiError> {
-    if let Some((role, hash, secret_id)) = find(request, secret.expose(), txn)? {
-        remove(request.mount.id, &role.folder(), &hash, &secret_id, txn)?;
+    if let Some((role, hash, secret_id)) = find(request, secret.expose(), view)? {
+        remove(&role.folder(), &hash, &secret_id, view)?;
     }
     Ok(ResponseBody::NoContent)
 }
@@ -458,22 +435,25 @@ pub(super) fn destroy(
 pub(super) fn destroy_accessor(
     request: &EngineRequest<'_>,
     fields: AccessorField,
-    txn: &mut Transaction,
+    view: &mut MountView,
 ) -> Result<ResponseBody, ApiError> {
     let (role, hash, secret_id) =
-        find_by_accessor(request, &fields.secret_id_accessor, txn)?.ok_or(ApiError::PermissionDenied)?;
-    remove(request.mount.id, &role.folder(), &hash, &secret_id, txn)?;
+        find_by_accessor(request, &fields.secret_id_accessor, view)?.ok_or(ApiError::PermissionDenied)?;
+    remove(&role.folder(), &hash, &secret_id, view)?;
     Ok(ResponseBody::NoContent)
 }
 
-/// Deletes a secret ID if it has expired. `record` is the id of its role and its hash.
-pub(super) fn expire(mount: MountId, record: &[String], txn: &mut Transaction) -> Result<(), ApiError> {
-    let [folder, hash] = record else { return Ok(()) };
-    let mut bytes = TokenHash::default();
-    hex::decode_to_slice(hash, &mut bytes)
+/// The task that deletes an expired secret ID. Its name is the id of the role and the hash.
+pub(super) fn expire(task: &[&str], view: &mut MountView) -> Result<(), ApiError> {
+    let [folder, name] = task else { return Err(ApiError::invalid("unknown task")) };
+    let mut hash = TokenHash::default();
+    hex::decode_to_slice(name, &mut hash)
         .map_err(|error| ApiError::internal("reading an expired secret ID", &error))?;
-    match load(mount, folder, &bytes, txn)? {
-        Some(found) if !is_valid(&found, txn.now_ms()) => remove(mount, folder, &bytes, &found, txn),
+    view.mark_delete();
+    match load(folder, &hash, view)? {
+        // The lease of an earlier release can be that of a destroyed secret ID with the same text.
+        Some(SecretId { expires_ms: Some(end), .. }) if end > view.now_ms() => view.schedule(end, task),
+        Some(found) if found.expires_ms.is_some() => remove(folder, &hash, &found, view),
         _ => Ok(()),
     }
 }

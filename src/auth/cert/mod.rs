@@ -9,7 +9,10 @@ mod role;
 #[cfg(test)]
 mod tests;
 
-use std::{collections::BTreeMap, sync::LazyLock};
+use std::{
+    collections::{BTreeMap, HashSet},
+    sync::LazyLock,
+};
 
 use bincode::{Decode, Encode};
 use keystead_tls::ChainError;
@@ -21,20 +24,19 @@ use x509_parser::prelude::{CertificateRevocationList, FromDer, X509Certificate};
 
 use self::role::{Role, common_name, extension_texts};
 use crate::{
-    barrier::MountId,
     framework::{
-        Access, AuthMethod, Description, Engine, EngineRequest, list_response, login_response, reads, route,
-        writes,
+        Access, AuthMethod, Description, Engine, EngineRequest, MountView, list_response, login_response,
+        reads, route, writes,
     },
     logical::{
         client_address::matches_cidrs,
-        codec,
         error::ApiError,
         fields::NoFields,
+        record::record,
         request::Operation::{Delete, List, Read, Update},
         response::ResponseBody,
     },
-    state::transaction::{Transaction, kind},
+    state::parsed_cache::Parsed,
     token::TokenRecord,
 };
 
@@ -44,6 +46,7 @@ pub struct Cert;
 static DESCRIPTION: LazyLock<Description> = LazyLock::new(|| Description {
     name: "cert",
     type_name: "cert",
+    feature_level: 1,
     help: "Clients log in with a TLS client certificate.",
     routes: vec![
         route("login", &[Update], Access::Login, writes(login)),
@@ -102,13 +105,13 @@ impl AuthMethod for Cert {
     fn login_role(
         &self,
         login: &EngineRequest<'_>,
-        txn: &mut Transaction,
+        view: &mut MountView,
     ) -> Result<Option<String>, ApiError> {
         let LoginFields { name } = login.original.fields()?;
         if !name.is_empty() {
             return Ok(Some(name.to_lowercase()));
         }
-        match matching_role("", &client_certificates(login), login, txn) {
+        match matching_role("", &client_certificates(login), view) {
             Ok(role) => Ok(Some(role.name)),
             Err(ApiError::Invalid(_)) => Ok(None),
             Err(error) => Err(error),
@@ -120,11 +123,11 @@ impl AuthMethod for Cert {
         &self,
         request: &EngineRequest<'_>,
         token: &TokenRecord,
-        txn: &mut Transaction,
+        view: &mut MountView,
     ) -> Result<TokenRecord, ApiError> {
         let name = token.meta.get("cert_name").map(String::as_str).unwrap_or_default();
-        if Config::load(request.mount.id, txn)?.disable_binding {
-            return match Role::load(request.mount.id, name, txn)? {
+        if Config::load(view)?.disable_binding {
+            return match Role::load(name, view)? {
                 Some(role) => role.token.renewed_with_same_policies(token),
                 None => Err(ApiError::invalid("the role of this token does not exist any more")),
             };
@@ -133,7 +136,7 @@ impl AuthMethod for Cert {
         let der = sent.first().ok_or_else(|| {
             ApiError::invalid("no client certificate found: a token of this method is renewed with the certificate of its login")
         })?;
-        let role = matching_role(name, &sent, request, txn)?;
+        let role = matching_role(name, &sent, view)?;
         if metadata(der, &role) != token.meta {
             return Err(ApiError::invalid(
                 "client identity during renewal not matching client identity used during login",
@@ -149,20 +152,20 @@ struct Config {
     /// Whether a token can be renewed with another certificate than that of the login.
     disable_binding: bool,
 }
+record!(Config);
 
 impl Config {
-    fn load(mount: MountId, txn: &mut Transaction) -> Result<Self, ApiError> {
-        let bytes = txn.get(mount, &["config"], kind::ENGINE)?;
-        bytes.map_or(Ok(Self::default()), |bytes| codec::decode(&bytes))
+    fn load(view: &mut MountView) -> Result<Self, ApiError> {
+        Ok(view.get(&["config"])?.unwrap_or_default())
     }
 }
 
 fn read_config(
-    request: &EngineRequest<'_>,
+    _request: &EngineRequest<'_>,
     _: NoFields,
-    txn: &mut Transaction,
+    view: &mut MountView,
 ) -> Result<ResponseBody, ApiError> {
-    let config = Config::load(request.mount.id, txn)?;
+    let config = Config::load(view)?;
     Ok(ResponseBody::data(Map::from_iter([
         ("disable_binding".to_owned(), config.disable_binding.into()),
         ("enable_identity_alias_metadata".to_owned(), false.into()),
@@ -173,11 +176,11 @@ fn read_config(
 }
 
 fn write_config(
-    request: &EngineRequest<'_>,
+    _request: &EngineRequest<'_>,
     fields: ConfigFields,
-    txn: &mut Transaction,
+    view: &mut MountView,
 ) -> Result<ResponseBody, ApiError> {
-    let mut config = Config::load(request.mount.id, txn)?;
+    let mut config = Config::load(view)?;
     for (name, is_set) in [
         ("enable_identity_alias_metadata", fields.enable_identity_alias_metadata),
         ("enable_metadata_on_failures", fields.enable_metadata_on_failures),
@@ -187,29 +190,47 @@ fn write_config(
         }
     }
     config.disable_binding = fields.disable_binding.unwrap_or(config.disable_binding);
-    txn.put(request.mount.id, &["config"], kind::ENGINE, codec::encode(&config)?)?;
+    view.put(&["config"], &config)?;
     Ok(ResponseBody::NoContent)
 }
 
 fn list_crls(
     request: &EngineRequest<'_>,
     _: NoFields,
-    txn: &mut Transaction,
+    view: &mut MountView,
 ) -> Result<ResponseBody, ApiError> {
-    list_response(txn.list_page(request.mount.id, &["crl"], &request.original.page()?)?)
+    list_response(view.list_page(&["crl"], &request.original.page()?)?)
 }
 
-fn load_crl(mount: MountId, name: &str, txn: &mut Transaction) -> Result<Option<Vec<u8>>, ApiError> {
-    let bytes = txn.get(mount, &["crl", name], kind::ENGINE)?;
-    bytes.map(|bytes| codec::decode(&bytes)).transpose()
+/// A stored certificate revocation list in DER.
+#[derive(Encode, Decode)]
+struct Crl(Vec<u8>);
+record!(Crl);
+
+/// The certificates that a CRL revokes. Every login needs them, so they are cached.
+#[derive(Default)]
+struct Revoked {
+    /// The name of their issuer in DER.
+    issuer: Vec<u8>,
+    serials: HashSet<Vec<u8>>,
+}
+
+impl Parsed for Revoked {
+    type Stored = Crl;
+
+    fn parse(Crl(der): Crl) -> Result<Self, ApiError> {
+        let Ok((_, crl)) = CertificateRevocationList::from_der(&der) else { return Ok(Self::default()) };
+        let serials = crl.iter_revoked_certificates().map(|entry| entry.raw_serial().to_vec()).collect();
+        Ok(Self { issuer: crl.issuer().as_raw().to_vec(), serials })
+    }
 }
 
 fn read_crl(
     request: &EngineRequest<'_>,
     _: NoFields,
-    txn: &mut Transaction,
+    view: &mut MountView,
 ) -> Result<ResponseBody, ApiError> {
-    let der = load_crl(request.mount.id, request.param("name"), txn)?.ok_or(ApiError::NotFound)?;
+    let Crl(der) = view.get(&["crl", request.param("name")])?.ok_or(ApiError::NotFound)?;
     let mut serials = Map::new();
     if let Ok((_, crl)) = CertificateRevocationList::from_der(&der) {
         for entry in crl.iter_revoked_certificates() {
@@ -223,7 +244,7 @@ fn read_crl(
 fn write_crl(
     request: &EngineRequest<'_>,
     fields: CrlFields,
-    txn: &mut Transaction,
+    view: &mut MountView,
 ) -> Result<ResponseBody, ApiError> {
     if !fields.url.is_empty() {
         return Err(ApiError::invalid(
@@ -236,19 +257,18 @@ fn write_crl(
     let malformed = || ApiError::invalid("parsed CRL is nil: a CRL in PEM is expected");
     let der = CertificateRevocationListDer::from_pem_slice(fields.crl.as_bytes()).map_err(|_| malformed())?;
     CertificateRevocationList::from_der(der.as_ref()).map_err(|_| malformed())?;
-    let path = ["crl", request.param("name")];
-    txn.put(request.mount.id, &path, kind::ENGINE, codec::encode(&der.as_ref().to_vec())?)?;
+    view.put(&["crl", request.param("name")], &Crl(der.as_ref().to_vec()))?;
     Ok(ResponseBody::NoContent)
 }
 
 fn delete_crl(
     request: &EngineRequest<'_>,
     _: NoFields,
-    txn: &mut Transaction,
+    view: &mut MountView,
 ) -> Result<ResponseBody, ApiError> {
-    let (mount, name) = (request.mount.id, request.param("name"));
-    if load_crl(mount, name, txn)?.is_some() {
-        txn.delete(mount, &["crl", name])?;
+    let name = request.param("name");
+    if view.get::<Crl>(&["crl", name])?.is_some() {
+        view.delete(&["crl", name])?;
     }
     Ok(ResponseBody::NoContent)
 }
@@ -270,36 +290,27 @@ fn client_certificates<'a>(request: &EngineRequest<'a>) -> Vec<CertificateDer<'a
 ///
 /// # Errors
 /// [`ApiError::Invalid`] if there is none.
-fn matching_role(
-    name: &str,
-    sent: &[CertificateDer<'_>],
-    request: &EngineRequest<'_>,
-    txn: &mut Transaction,
-) -> Result<Role, ApiError> {
-    let mount = request.mount.id;
+fn matching_role(name: &str, sent: &[CertificateDer<'_>], view: &mut MountView) -> Result<Role, ApiError> {
     let mut refused = ApiError::invalid("failed to match all constraints for this login certificate");
     let Some(Ok((_, certificate))) = sent.first().map(|der| X509Certificate::from_der(der)) else {
         return Err(refused);
     };
     let mut crls = Vec::new();
-    for name in txn.list(mount, &["crl"])? {
-        crls.extend(load_crl(mount, &name.name, txn)?);
+    for name in view.list(&["crl"])? {
+        crls.extend(view.cached::<Revoked>(&["crl", &name.name])?);
     }
-    let crls: Vec<CertificateRevocationList<'_>> =
-        crls.iter().filter_map(|der| Some(CertificateRevocationList::from_der(der).ok()?.1)).collect();
     let is_revoked = |certificate: &X509Certificate<'_>| {
-        crls.iter().filter(|crl| crl.issuer().as_raw() == certificate.issuer().as_raw()).any(|crl| {
-            crl.iter_revoked_certificates().any(|entry| entry.raw_serial() == certificate.raw_serial())
-        })
+        let (issuer, serial) = (certificate.issuer().as_raw(), certificate.raw_serial());
+        crls.iter().any(|crl| crl.issuer == issuer && crl.serials.contains(serial))
     };
     let names = match name {
-        "" => txn.list(mount, &["cert"])?.into_iter().map(|name| name.name).collect(),
+        "" => view.list(&["cert"])?.into_iter().map(|name| name.name).collect(),
         name => vec![name.to_lowercase()],
     };
     for name in names {
-        let Some(role) = Role::load(mount, &name, txn)? else { continue };
-        match role.accepts(sent, &certificate, txn.now_ms(), &is_revoked) {
-            Ok(true) if role.allows_organization(&certificate, mount, txn)? => return Ok(role),
+        let Some(role) = Role::load(&name, view)? else { continue };
+        match role.accepts(sent, &certificate, view.now_ms(), &is_revoked) {
+            Ok(true) if role.allows_organization(&certificate, view)? => return Ok(role),
             Ok(_) | Err(ChainError::UnknownAuthority) => {}
             Err(error) => {
                 refused = ApiError::invalid(format!("failed to verify client's certificate: {error}"));
@@ -342,18 +353,18 @@ fn colons(bytes: &[u8]) -> String {
 fn login(
     request: &EngineRequest<'_>,
     fields: LoginFields,
-    txn: &mut Transaction,
+    view: &mut MountView,
 ) -> Result<ResponseBody, ApiError> {
     let sent = client_certificates(request);
     let der = sent
         .first()
         .ok_or_else(|| ApiError::invalid("invalid certificate or no client certificate supplied"))?;
-    let role = matching_role(&fields.name, &sent, request, txn)?;
+    let role = matching_role(&fields.name, &sent, view)?;
     if !matches_cidrs(&role.token.bound_cidrs, &request.original.client_address) {
         return Err(ApiError::PermissionDenied);
     }
     let mut token = role.token.token_request(&role.name, request);
     token.meta = metadata(der, &role);
     token.display_name = role.display_name;
-    login_response(request, token, txn)
+    login_response(request, token, view)
 }

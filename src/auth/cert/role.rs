@@ -12,19 +12,17 @@ use x509_parser::{
 };
 
 use crate::{
-    barrier::MountId,
     framework::{
-        EngineRequest, list_response,
+        EngineRequest, MountView, list_response,
         token_params::{TokenFields, TokenParams},
     },
     logical::{
-        codec,
         error::ApiError,
         fields::{NoFields, Ttl},
         glob::glob_matches,
+        record::record,
         response::ResponseBody,
     },
-    state::transaction::{Transaction, kind},
 };
 
 /// Maximum number of certificates in one role.
@@ -102,30 +100,29 @@ pub struct Role {
     /// The `token_*` fields.
     pub token: TokenParams,
 }
+record!(Role);
+
+/// The record with the [`ORGANIZATIONS`] of a role.
+#[derive(Default, Encode, Decode)]
+struct Organizations(Vec<String>);
+record!(Organizations);
 
 impl Role {
     /// Reads a role from storage. `name` is in lower case.
-    pub fn load(mount: MountId, name: &str, txn: &mut Transaction) -> Result<Option<Self>, ApiError> {
-        let bytes = txn.get(mount, &["cert", name], kind::ENGINE)?;
-        bytes.map(|bytes| codec::decode(&bytes)).transpose()
+    pub fn load(name: &str, view: &mut MountView) -> Result<Option<Self>, ApiError> {
+        view.get(&["cert", name])
     }
 
     /// Reads the patterns for the organizations (O) of the subject. Empty for any.
-    fn organizations(&self, mount: MountId, txn: &mut Transaction) -> Result<Vec<String>, ApiError> {
-        let bytes = txn.get(mount, &[ORGANIZATIONS, &self.name], kind::ENGINE)?;
-        bytes.map_or(Ok(Vec::new()), |bytes| codec::decode(&bytes))
+    fn organizations(&self, view: &mut MountView) -> Result<Vec<String>, ApiError> {
+        Ok(view.get::<Organizations>(&[ORGANIZATIONS, &self.name])?.unwrap_or_default().0)
     }
 
-    fn store_organizations(
-        &self,
-        patterns: Vec<String>,
-        mount: MountId,
-        txn: &mut Transaction,
-    ) -> Result<(), ApiError> {
+    fn store_organizations(&self, patterns: Vec<String>, view: &mut MountView) -> Result<(), ApiError> {
         let path = [ORGANIZATIONS, self.name.as_str()];
         match patterns.is_empty() {
-            true => txn.delete(mount, &path),
-            false => txn.put(mount, &path, kind::ENGINE, codec::encode(&patterns)?),
+            true => view.delete(&path),
+            false => view.put(&path, &Organizations(patterns)),
         }
     }
 
@@ -133,10 +130,9 @@ impl Role {
     pub fn allows_organization(
         &self,
         certificate: &X509Certificate<'_>,
-        mount: MountId,
-        txn: &mut Transaction,
+        view: &mut MountView,
     ) -> Result<bool, ApiError> {
-        Ok(one_of(&self.organizations(mount, txn)?, &Names::of(certificate).organizations))
+        Ok(one_of(&self.organizations(view)?, &Names::of(certificate).organizations))
     }
 
     /// Whether a client with the TLS certificate chain `sent` can log in with this role.
@@ -278,37 +274,37 @@ impl Role {
 }
 
 /// Whether the role that the request path names exists.
-pub(super) fn exists(request: &EngineRequest<'_>, txn: &mut Transaction) -> Result<bool, ApiError> {
-    Ok(Role::load(request.mount.id, request.param("name"), txn)?.is_some())
+pub(super) fn exists(request: &EngineRequest<'_>, view: &mut MountView) -> Result<bool, ApiError> {
+    Ok(Role::load(request.param("name"), view)?.is_some())
 }
 
 /// Lists the names of the roles.
 pub(super) fn list(
     request: &EngineRequest<'_>,
     _: NoFields,
-    txn: &mut Transaction,
+    view: &mut MountView,
 ) -> Result<ResponseBody, ApiError> {
-    list_response(txn.list_page(request.mount.id, &["cert"], &request.original.page()?)?)
+    list_response(view.list_page(&["cert"], &request.original.page()?)?)
 }
 
 /// Returns the settings of a role.
 pub(super) fn read(
     request: &EngineRequest<'_>,
     _: NoFields,
-    txn: &mut Transaction,
+    view: &mut MountView,
 ) -> Result<ResponseBody, ApiError> {
-    let role = Role::load(request.mount.id, request.param("name"), txn)?.ok_or(ApiError::NotFound)?;
-    Ok(ResponseBody::data(role.to_json(&role.organizations(request.mount.id, txn)?)))
+    let role = Role::load(request.param("name"), view)?.ok_or(ApiError::NotFound)?;
+    Ok(ResponseBody::data(role.to_json(&role.organizations(view)?)))
 }
 
 /// Creates or changes a role.
 pub(super) fn write(
     request: &EngineRequest<'_>,
     (mut fields, token): (RoleFields, TokenFields),
-    txn: &mut Transaction,
+    view: &mut MountView,
 ) -> Result<ResponseBody, ApiError> {
-    let (mount, name) = (request.mount.id, request.param("name"));
-    let mut role = Role::load(mount, name, txn)?.unwrap_or_else(|| Role {
+    let name = request.param("name");
+    let mut role = Role::load(name, view)?.unwrap_or_else(|| Role {
         name: name.to_owned(),
         display_name: name.to_owned(),
         ..Role::default()
@@ -316,10 +312,10 @@ pub(super) fn write(
     let organizations = fields.allowed_organizations.take();
     role.change(fields, token)?;
     if let Some(patterns) = organizations {
-        role.store_organizations(patterns, mount, txn)?;
+        role.store_organizations(patterns, view)?;
         role.token.mark_used(ORGANIZATIONS);
     }
-    txn.put(mount, &["cert", name], kind::ENGINE, codec::encode(&role)?)?;
+    view.put(&["cert", name], &role)?;
     Ok(ResponseBody::NoContent)
 }
 
@@ -327,12 +323,12 @@ pub(super) fn write(
 pub(super) fn delete(
     request: &EngineRequest<'_>,
     _: NoFields,
-    txn: &mut Transaction,
+    view: &mut MountView,
 ) -> Result<ResponseBody, ApiError> {
-    let (mount, name) = (request.mount.id, request.param("name"));
-    if let Some(role) = Role::load(mount, name, txn)? {
-        role.store_organizations(Vec::new(), mount, txn)?;
-        txn.delete(mount, &["cert", name])?;
+    let name = request.param("name");
+    if let Some(role) = Role::load(name, view)? {
+        role.store_organizations(Vec::new(), view)?;
+        view.delete(&["cert", name])?;
     }
     Ok(ResponseBody::NoContent)
 }

@@ -13,9 +13,8 @@ use serde::Deserialize;
 use serde_json::Map;
 
 use crate::{
-    barrier::MountId,
     framework::{
-        Access, AuthMethod, Description, Engine, EngineRequest, list_response,
+        Access, AuthMethod, Description, Engine, EngineRequest, MountView, list_response,
         lockout::{self, FailedLogins},
         login_response, reads, route,
         token_params::{TokenFields, TokenParams},
@@ -23,17 +22,14 @@ use crate::{
     },
     logical::{
         client_address::matches_cidrs,
-        codec,
         error::ApiError,
         fields::NoFields,
+        record::record,
         request::Operation::{Delete, List, Read, Update},
         response::ResponseBody,
     },
     secret::SecretString,
-    state::{
-        preparation::Preparation,
-        transaction::{Transaction, kind},
-    },
+    state::preparation::Preparation,
     token::TokenRecord,
 };
 
@@ -45,6 +41,7 @@ pub struct Userpass;
 static DESCRIPTION: LazyLock<Description> = LazyLock::new(|| Description {
     name: "userpass",
     type_name: "userpass",
+    feature_level: 1,
     help: "People log in with a username and a password.",
     routes: vec![
         route("login/{username}", &[Update], Access::Login, writes(login)).prepare(check_password),
@@ -97,19 +94,19 @@ impl AuthMethod for Userpass {
     fn login_role(
         &self,
         login: &EngineRequest<'_>,
-        _txn: &mut Transaction,
+        _view: &mut MountView,
     ) -> Result<Option<String>, ApiError> {
         Ok(login.path.strip_prefix("login/").map(str::to_owned))
     }
 
     fn renew(
         &self,
-        request: &EngineRequest<'_>,
+        _request: &EngineRequest<'_>,
         token: &TokenRecord,
-        txn: &mut Transaction,
+        view: &mut MountView,
     ) -> Result<TokenRecord, ApiError> {
         let name = token.meta.get("username").map(String::as_str).unwrap_or_default();
-        match User::load(request.mount.id, name, txn)? {
+        match view.get::<User>(&["user", name])? {
             Some(user) => user.token.renewed_with_same_policies(token),
             None => Err(ApiError::invalid("the user of this token does not exist any more")),
         }
@@ -126,17 +123,7 @@ struct User {
     hash: SecretString,
     token: TokenParams,
 }
-
-impl User {
-    fn load(mount: MountId, name: &str, txn: &mut Transaction) -> Result<Option<Self>, ApiError> {
-        let bytes = txn.get(mount, &["user", name], kind::ENGINE)?;
-        bytes.map(|bytes| codec::decode(&bytes)).transpose()
-    }
-
-    fn store(&self, mount: MountId, name: &str, txn: &mut Transaction) -> Result<(), ApiError> {
-        txn.put(mount, &["user", name], kind::ENGINE, codec::encode(self)?)
-    }
-}
+record!(User);
 
 /// Converts a username to its stored form: lower case, with single spaces.
 ///
@@ -155,17 +142,17 @@ fn username<'a>(request: &EngineRequest<'a>) -> Result<&'a str, ApiError> {
     }
 }
 
-fn exists(request: &EngineRequest<'_>, txn: &mut Transaction) -> Result<bool, ApiError> {
-    Ok(User::load(request.mount.id, request.param("username"), txn)?.is_some())
+fn exists(request: &EngineRequest<'_>, view: &mut MountView) -> Result<bool, ApiError> {
+    Ok(view.get::<User>(&["user", request.param("username")])?.is_some())
 }
 
 /// Prepares a login: checks the password. An unknown user takes as long.
 fn check_password(
     request: &EngineRequest<'_>,
     fields: LoginFields,
-    txn: &mut Transaction,
+    view: &mut MountView,
 ) -> Result<Preparation, ApiError> {
-    let user = User::load(request.mount.id, username(request)?, txn)?;
+    let user = view.get::<User>(&["user", username(request)?])?;
     let password = fields.password.filter(|password| !password.is_empty());
     let password = password.ok_or_else(|| ApiError::invalid("missing password"))?;
     Ok(Preparation::on_cpu(&request.original.client_address, move || {
@@ -176,36 +163,36 @@ fn check_password(
 fn login(
     request: &EngineRequest<'_>,
     _: LoginFields,
-    txn: &mut Transaction,
+    view: &mut MountView,
 ) -> Result<ResponseBody, ApiError> {
-    let (mount, name) = (request.mount, username(request)?);
-    let password_matches: bool = txn.prepared()?;
-    let user = User::load(mount.id, name, txn)?;
-    let failed_logins = FailedLogins::load(mount.id, name, user.is_some(), request.lockout, txn)?;
+    let name = username(request)?;
+    let password_matches: bool = view.prepared()?;
+    let user = view.get::<User>(&["user", name])?;
+    let failed_logins = FailedLogins::load(name, user.is_some(), request.lockout, view)?;
     // An unknown user, a user who is locked out and a wrong password get the same response after
     // the same work. Otherwise the response would reveal which users exist, or that a password is
     // right although its user is locked out. The same holds for an address from which the user may
     // not log in.
-    let is_locked = failed_logins.is_locked(txn.now_ms());
+    let is_locked = failed_logins.is_locked(view.now_ms());
     let is_admitted = |user: &User| matches_cidrs(&user.token.bound_cidrs, &request.original.client_address);
     let Some(user) = user.filter(|user| password_matches && !is_locked && is_admitted(user)) else {
-        failed_logins.add(txn)?;
+        failed_logins.add(view)?;
         // The login fails, but the count must be written.
-        txn.keep_writes();
+        view.keep_writes();
         return Err(ApiError::invalid("invalid username or password"));
     };
-    failed_logins.reset(txn)?;
+    failed_logins.reset(view)?;
     let mut token = user.token.token_request(name, request);
     token.meta.insert("username".to_owned(), name.to_owned());
     token.display_name = name.to_owned();
-    login_response(request, token, txn)
+    login_response(request, token, view)
 }
 
 /// Prepares a new password: hashes it. The result is `None` if the request has none.
 fn hash_password(
     request: &EngineRequest<'_>,
     fields: PasswordFields,
-    _txn: &mut Transaction,
+    _view: &mut MountView,
 ) -> Result<Preparation, ApiError> {
     let given = |text: Option<SecretString>| text.filter(|text| !text.is_empty());
     let hash = match (given(fields.password), given(fields.password_hash)) {
@@ -230,17 +217,17 @@ fn hash_password(
 fn list_users(
     request: &EngineRequest<'_>,
     _: NoFields,
-    txn: &mut Transaction,
+    view: &mut MountView,
 ) -> Result<ResponseBody, ApiError> {
-    list_response(txn.list_page(request.mount.id, &["user"], &request.original.page()?)?)
+    list_response(view.list_page(&["user"], &request.original.page()?)?)
 }
 
 fn read_user(
     request: &EngineRequest<'_>,
     _: NoFields,
-    txn: &mut Transaction,
+    view: &mut MountView,
 ) -> Result<ResponseBody, ApiError> {
-    let user = User::load(request.mount.id, username(request)?, txn)?.ok_or(ApiError::NotFound)?;
+    let user = view.get::<User>(&["user", username(request)?])?.ok_or(ApiError::NotFound)?;
     let mut data = Map::new();
     user.token.add_to(&mut data);
     Ok(ResponseBody::data(data))
@@ -249,59 +236,59 @@ fn read_user(
 fn write_user(
     request: &EngineRequest<'_>,
     (_, fields): (PasswordFields, TokenFields),
-    txn: &mut Transaction,
+    view: &mut MountView,
 ) -> Result<ResponseBody, ApiError> {
     let name = username(request)?;
-    let hash: Option<SecretString> = txn.prepared()?;
-    let mut user = match (User::load(request.mount.id, name, txn)?, hash) {
+    let hash: Option<SecretString> = view.prepared()?;
+    let mut user = match (view.get::<User>(&["user", name])?, hash) {
         (Some(user), None) => user,
         (Some(user), Some(hash)) => User { hash, ..user },
         (None, Some(hash)) => User { hash, token: TokenParams::default() },
         (None, None) => return Err(ApiError::invalid("missing password")),
     };
     user.token.change(fields)?;
-    user.store(request.mount.id, name, txn)?;
+    view.put(&["user", name], &user)?;
     Ok(ResponseBody::NoContent)
 }
 
 fn delete_user(
     request: &EngineRequest<'_>,
     _: NoFields,
-    txn: &mut Transaction,
+    view: &mut MountView,
 ) -> Result<ResponseBody, ApiError> {
-    let (mount, name) = (request.mount.id, username(request)?);
-    if User::load(mount, name, txn)?.is_some() {
-        txn.delete(mount, &["user", name])?;
-        lockout::unlock(mount, name, txn)?;
+    let name = username(request)?;
+    if view.get::<User>(&["user", name])?.is_some() {
+        view.delete(&["user", name])?;
+        lockout::unlock(name, view)?;
     }
     Ok(ResponseBody::NoContent)
 }
 
-fn existing_user(request: &EngineRequest<'_>, txn: &mut Transaction) -> Result<User, ApiError> {
-    let user = User::load(request.mount.id, username(request)?, txn)?;
+fn existing_user(request: &EngineRequest<'_>, view: &mut MountView) -> Result<User, ApiError> {
+    let user = view.get::<User>(&["user", username(request)?])?;
     user.ok_or_else(|| ApiError::invalid("username does not exist"))
 }
 
 fn write_password(
     request: &EngineRequest<'_>,
     _: PasswordFields,
-    txn: &mut Transaction,
+    view: &mut MountView,
 ) -> Result<ResponseBody, ApiError> {
-    let hash: Option<SecretString> = txn.prepared()?;
-    let mut user = existing_user(request, txn)?;
+    let hash: Option<SecretString> = view.prepared()?;
+    let mut user = existing_user(request, view)?;
     user.hash = hash.ok_or_else(|| ApiError::invalid("missing password"))?;
-    user.store(request.mount.id, username(request)?, txn)?;
+    view.put(&["user", username(request)?], &user)?;
     Ok(ResponseBody::NoContent)
 }
 
 fn write_policies(
     request: &EngineRequest<'_>,
     fields: PolicyFields,
-    txn: &mut Transaction,
+    view: &mut MountView,
 ) -> Result<ResponseBody, ApiError> {
-    let mut user = existing_user(request, txn)?;
+    let mut user = existing_user(request, view)?;
     let PolicyFields { token_policies, policies } = fields;
     user.token.change(TokenFields { token_policies, policies, ..TokenFields::default() })?;
-    user.store(request.mount.id, username(request)?, txn)?;
+    view.put(&["user", username(request)?], &user)?;
     Ok(ResponseBody::NoContent)
 }

@@ -1,20 +1,24 @@
 //! Deletes records that nothing refers to any more: those of removed mounts, and those that engines
 //! no longer need.
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
 use keystead_raft::ProposeOutcome;
 use keystead_storage::{
     Child, EncryptedState, FolderKey, MAX_OPERATIONS, RecordKey, Txn, Write, operation_count,
 };
 
-use super::{Progress, into_entry};
+use super::{Progress, into_entry, panicked, report};
 use crate::{
     barrier::MountId,
     core::{Core, registry},
+    framework::MountView,
     logical::error::ApiError,
     state::{
-        mounts::MountTable,
+        mounts::{MountEntry, MountTable},
         transaction::{Transaction, storage_error},
     },
+    token::Unsealed,
 };
 
 /// Maximum number of records that one step deletes.
@@ -24,7 +28,7 @@ impl Core {
     /// Deletes some records that nothing refers to any more, as one log entry.
     ///
     /// # Errors
-    /// As [`Core::background_step`].
+    /// If the node is sealed, does not lead or cannot write. A later step does the work.
     pub async fn garbage_collection_step(&self) -> Result<Progress, ApiError> {
         let (unsealed, replica) = self.open()?;
         let state = replica.state();
@@ -45,17 +49,7 @@ impl Core {
                 bounded_deletes(records)
             }
         } else {
-            let mut found = false;
-            for mount in &table.mounts {
-                found = match registry::engine(mount) {
-                    Some(engine) => engine.collect_garbage(mount, &mut txn)?,
-                    None => false,
-                };
-                if found {
-                    break;
-                }
-            }
-            if !found {
+            if !table.mounts.iter().any(|mount| collect_garbage(mount, &unsealed, &mut txn)) {
                 return Ok(Progress::Done);
             }
             into_entry(txn)?
@@ -67,6 +61,19 @@ impl Core {
             Err(error) => Err(ApiError::Busy(error.to_string())),
         }
     }
+}
+
+/// Lets the engine of a mount delete some records. Returns true if there may be more.
+///
+/// An engine that fails does not stop the others.
+fn collect_garbage(mount: &MountEntry, unsealed: &Unsealed, txn: &mut Transaction) -> bool {
+    let Some(engine) = registry::engine(mount) else { return false };
+    let collect = AssertUnwindSafe(|| engine.collect_garbage(&mut MountView::new(mount, unsealed, txn)));
+    catch_unwind(collect).unwrap_or_else(|_| Err(panicked())).unwrap_or_else(|error| {
+        tracing::warn_span!("engine", mount = mount.path).in_scope(|| report("garbage_collection", &error));
+        txn.discard_writes();
+        false
+    })
 }
 
 /// Up to [`BATCH`] records below a mount, depth first.

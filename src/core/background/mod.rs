@@ -1,15 +1,20 @@
-//! Background work of the leader: expired leases, quotas, key rotation and unreferenced records.
+//! Background work of the leader: expired leases, scheduled tasks, quotas, key rotation and
+//! unreferenced records.
 
 mod garbage_collection;
 pub mod reencrypt;
+mod tasks;
 mod usage_metrics;
 
+use std::{panic::AssertUnwindSafe, sync::Arc};
+
 use bytes::Bytes;
-use futures_util::future::join_all;
+use futures_util::{FutureExt, future::join_all};
 use keystead_raft::{Consensus, ProposeError, ProposeOutcome};
 use keystead_storage::{Check, RequestId, Txn, Write};
 
-use super::{Core, registry};
+pub(super) use self::tasks::RunningTasks;
+use super::Core;
 use crate::{
     lease::LeaseCleanup,
     logical::{
@@ -33,22 +38,22 @@ pub enum Progress {
 impl Core {
     /// Does a small part of the leader's background work.
     ///
-    /// Called from time to time, and soon again after [`Progress::More`].
+    /// Called from time to time, and soon again after [`Progress::More`]. A step that fails or panics
+    /// does not stop the others.
     ///
     /// # Errors
-    /// If the node is sealed, does not lead or cannot write. A later step does the work.
-    pub async fn background_step(&self) -> Result<Progress, ApiError> {
-        // Both steps run each time, because clients can create work for either one without end.
-        if [self.garbage_collection_step().await?, self.lease_step().await?].contains(&Progress::More) {
-            return Ok(Progress::More);
-        }
-        if self.recount_step().await? == Progress::More {
-            return Ok(Progress::More);
-        }
-        if self.rotate_key_if_due().await? == Progress::More {
-            return Ok(Progress::More);
-        }
-        self.reencryption_step().await
+    /// [`ApiError::Sealed`].
+    pub async fn background_step(self: &Arc<Self>) -> Result<Progress, ApiError> {
+        self.open()?;
+        // These steps run each time, because clients can create work for each one without end.
+        let has_more = run_step("garbage_collection", self.garbage_collection_step()).await
+            | run_step("leases", self.lease_step()).await
+            | run_step("tasks", self.task_step()).await;
+        let has_more = has_more
+            || run_step("recount", self.recount_step()).await
+            || run_step("key_rotation", self.rotate_key_if_due()).await
+            || run_step("reencryption", self.reencryption_step()).await;
+        Ok(if has_more { Progress::More } else { Progress::Done })
     }
 
     /// Proposes an entry of background work under its locks, so that it disturbs no request.
@@ -87,7 +92,7 @@ impl Core {
         }
         let state = replica.state();
         let begin = || Transaction::begin(&unsealed.barrier, &*replica);
-        let (txns, found) = blocking_if(true, || sweep.next(&unsealed, &*state, begin, registry::expire))?;
+        let (txns, found) = blocking_if(true, || sweep.next(&unsealed, &*state, begin))?;
         if txns.is_empty() {
             return Ok(if found { Progress::More } else { Progress::Done });
         }
@@ -140,6 +145,28 @@ impl Core {
         }
         Ok(Progress::More)
     }
+}
+
+/// Runs a step of background work. Returns whether it may have more to do.
+async fn run_step(name: &'static str, step: impl Future<Output = Result<Progress, ApiError>>) -> bool {
+    catch_panic(step).await.inspect_err(|error| report(name, error)) == Ok(Progress::More)
+}
+
+/// Logs and counts the error of a step, unless it says only that this node cannot write now.
+fn report(step: &'static str, error: &ApiError) {
+    if !matches!(error, ApiError::Sealed | ApiError::NoLeader | ApiError::Busy(_)) {
+        metrics::counter!("keystead_background_failures_total", "step" => step).increment(1);
+        tracing::warn!(step, %error, "a step of the background work failed and will run again");
+    }
+}
+
+async fn catch_panic<T>(work: impl Future<Output = Result<T, ApiError>>) -> Result<T, ApiError> {
+    AssertUnwindSafe(work).catch_unwind().await.unwrap_or_else(|_| Err(panicked()))
+}
+
+/// The error for work that has panicked. The message of the panic is left out: it may have secrets.
+fn panicked() -> ApiError {
+    ApiError::Internal("it panicked".to_owned())
 }
 
 /// Converts a transaction of background work into a log entry without a request id or response.

@@ -57,7 +57,7 @@ impl Core {
     /// Re-encrypts some records that are encrypted with an older barrier key.
     ///
     /// # Errors
-    /// As [`Core::background_step`], and if a record cannot be decrypted. The next step tries the
+    /// If the node is sealed or cannot write, and if a record cannot be decrypted. The next step tries the
     /// same record again.
     pub(in crate::core) async fn reencryption_step(&self) -> Result<Progress, ApiError> {
         let (unsealed, replica) = self.open()?;

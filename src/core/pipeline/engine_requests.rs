@@ -10,7 +10,7 @@ use crate::{
         Core, registry,
         sys::{access::wrapping, catalog},
     },
-    framework::{EngineRequest, EngineRoute},
+    framework::{EngineRequest, EngineRoute, MountView},
     logical::{
         error::ApiError,
         path::RequestPath,
@@ -44,7 +44,7 @@ pub(in crate::core) fn run_engine(call: &Call<'_>, txn: &mut Transaction) -> Res
     let mut engine_request = EngineRequest::new(request, rest, mount, core.lease_limits(), unsealed);
     engine_request.caller = caller;
     engine_request.lockout = core.settings.user_lockouts.of(&mount.engine);
-    engine.handle(&engine_request, txn)
+    engine.handle(&engine_request, &mut MountView::for_request(&engine_request, txn))
 }
 
 /// Finds the route of the engine that is mounted at a path.
@@ -100,6 +100,7 @@ impl Core {
         let table = self.mounts.table(&unsealed.barrier, txn)?;
         let Some((mount, rest)) = table.route(request.path.as_str()) else { return Ok(false) };
         let Some(route) = registry::find_route(mount, rest, request.operation) else { return Ok(false) };
-        route.creates(&EngineRequest::new(request, rest, mount, self.lease_limits(), unsealed), txn)
+        let request = EngineRequest::new(request, rest, mount, self.lease_limits(), unsealed);
+        route.creates(&request, &mut MountView::for_request(&request, txn))
     }
 }

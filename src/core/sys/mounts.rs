@@ -16,7 +16,7 @@ use crate::{
         },
         registry,
     },
-    framework::lockout,
+    framework::{MountView, lockout},
     lease::{restore_method, revoke_below, revoke_method},
     logical::{
         error::ApiError,
@@ -151,7 +151,7 @@ fn locked_users(call: &Call<'_>, txn: &mut Transaction) -> Result<ResponseBody, 
     let table = call.core.mounts.table(&call.unsealed.barrier, txn)?;
     if below.is_empty() {
         let mounts = table.auth_methods().filter(|mount| has_lockout(mount));
-        let shown = lockout::locked_users(mounts, &call.core.settings.user_lockouts, txn)?;
+        let shown = lockout::locked_users(mounts, &call.core.settings.user_lockouts, call.unsealed, txn)?;
         return Ok(ResponseBody::data(shown));
     }
     let Some((accessor, name)) = below.split_once("/unlock/") else {
@@ -159,7 +159,7 @@ fn locked_users(call: &Call<'_>, txn: &mut Transaction) -> Result<ResponseBody, 
     };
     let mount = table.auth_methods().find(|mount| mount.accessor == accessor);
     let mount = mount.ok_or_else(|| ApiError::invalid("no auth method has this accessor"))?;
-    lockout::unlock(mount.id, name, txn)?;
+    lockout::unlock(name, &mut MountView::new(mount, call.unsealed, txn))?;
     Ok(ResponseBody::NoContent)
 }
 
@@ -184,7 +184,9 @@ impl Core {
                 if names_type(&request.data) {
                     table.check_free(path, false)?;
                 }
-                table.enable(mount_settings::new_mount(path, &request.data)?)?;
+                let mount = mount_settings::new_mount(path, &request.data)?;
+                registry::check_feature_level(&mount, txn.feature_level())?;
+                table.enable(mount)?;
                 table.store(txn)?;
                 Ok(ResponseBody::NoContent)
             }
@@ -215,7 +217,7 @@ impl Core {
                     .ok_or_else(|| ApiError::invalid(format!("cannot fetch sysview for path \"{path}\"")))?;
                 let mut shown = mount_settings::tuned_json(mount, self.lease_limits());
                 if has_lockout(mount) {
-                    shown.extend(LockoutConfig::fields(mount.id, txn)?);
+                    shown.extend(LockoutConfig::fields(&mut MountView::new(mount, unsealed, txn))?);
                 }
                 Ok(ResponseBody::data_and_top_level(shown))
             }
@@ -225,7 +227,7 @@ impl Core {
                 if let (Some(mount), Some(sent)) =
                     (table.at(path), Fields(&request.data).object("user_lockout_config")?)
                 {
-                    self.tune_lockout(mount, &Fields(sent), txn)?;
+                    self.tune_lockout(mount, &Fields(sent), unsealed, txn)?;
                 }
                 table.store(txn)?;
                 Ok(ResponseBody::NoContent)
@@ -258,11 +260,12 @@ impl Core {
                     table.check_free(&path, true)?;
                 }
                 let mount = mount_settings::new_auth_mount(&path, &request.data)?;
+                registry::check_feature_level(&mount, txn.feature_level())?;
                 let config = Fields(&request.data).object("config")?;
                 if let Some(sent) =
                     config.map_or(Ok(None), |config| Fields(config).object("user_lockout_config"))?
                 {
-                    self.tune_lockout(&mount, &Fields(sent), txn)?;
+                    self.tune_lockout(&mount, &Fields(sent), unsealed, txn)?;
                 }
                 table.enable(mount)?;
                 table.store(txn)?;
@@ -291,11 +294,15 @@ impl Core {
         &self,
         mount: &MountEntry,
         sent: &Fields<'_>,
+        unsealed: &Unsealed,
         txn: &mut Transaction,
     ) -> Result<(), ApiError> {
         match has_lockout(mount) {
             _ if sent.0.is_empty() => Ok(()),
-            true => LockoutConfig::tune(mount.id, sent, self.settings.user_lockouts.of(&mount.engine), txn),
+            true => {
+                let server = self.settings.user_lockouts.of(&mount.engine);
+                LockoutConfig::tune(sent, server, &mut MountView::new(mount, unsealed, txn))
+            }
             false => Err(ApiError::invalid(format!(
                 "tuning of user lockout configuration for auth type \"{}\" not allowed",
                 mount.type_name

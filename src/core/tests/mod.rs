@@ -4,6 +4,7 @@ mod access;
 mod canonical;
 mod fuzz;
 pub mod kv;
+pub mod mount_view;
 mod page;
 mod restriction;
 mod sys;
@@ -28,7 +29,7 @@ use super::{
 };
 use crate::{
     barrier::MountId,
-    logical::record::Record,
+    logical::record::{Record, kind},
     logical::{
         error::ApiError,
         request::{Operation, new_request_id},
@@ -37,7 +38,7 @@ use crate::{
     policy::{PolicyEpoch, PolicyText},
     state::{
         mounts::MountTable,
-        transaction::{Transaction, kind, seal_record},
+        transaction::{Transaction, seal_record},
     },
 };
 

@@ -10,6 +10,9 @@
 //!
 //! A key gets a random id when it is created. So a key that is deleted and created again never
 //! shows old versions, and a put writes two records, however long the history is.
+//!
+//! The secrets that a mount had before its upgrade from KV version 1 are never moved. Each counts as
+//! version 1 of its key, created at the time of the upgrade.
 
 use std::collections::BTreeMap;
 
@@ -18,17 +21,13 @@ use bincode::{Decode, Encode};
 use serde_json::{Map, Value, json};
 
 use crate::{
-    barrier::MountId,
+    framework::MountView,
     logical::{
-        codec,
         error::ApiError,
+        record::{kind, record},
         time::{go_duration, rfc3339},
     },
     secret::{SecretBytes, random_array},
-    state::{
-        mounts::MountEntry,
-        transaction::{Transaction, kind},
-    },
 };
 
 /// Number of versions that are kept if neither key nor mount has a setting.
@@ -40,39 +39,6 @@ const MAX_DELETED_AT_ONCE: u64 = 100;
 /// Random id of a key. 12 bytes are enough to never repeat.
 type Id = [u8; 12];
 
-/// Where the records of a KV version 2 mount are stored.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Location {
-    /// Id with which the storage keys of the KV version 2 records begin.
-    pub records: MountId,
-    /// The older secrets, if the mount was upgraded from KV version 1.
-    pub v1: Option<V1Secrets>,
-}
-
-/// The secrets that a mount had before its upgrade from KV version 1.
-///
-/// They are never moved. Each counts as version 1 of its key.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct V1Secrets {
-    /// Id with which the storage keys of the KV version 1 secrets begin.
-    pub mount: MountId,
-    /// Time of the upgrade, which counts as the time when the secrets were created.
-    pub upgraded_ms: u64,
-}
-
-impl Location {
-    /// Returns where the records of a mount are stored.
-    pub fn of(mount: &MountEntry) -> Self {
-        match mount.kv_upgrade {
-            Some(upgrade) => Self {
-                records: upgrade.records,
-                v1: Some(V1Secrets { mount: mount.id, upgraded_ms: upgrade.upgraded_ms }),
-            },
-            None => Self { records: mount.id, v1: None },
-        }
-    }
-}
-
 /// The settings of a KV version 2 mount.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub(super) struct Config {
@@ -82,6 +48,7 @@ pub(super) struct Config {
     /// Seconds after which new versions are deleted. 0 is unset, a negative number is never.
     pub delete_version_after_s: i64,
 }
+record!(Config, KV2_CONFIG);
 
 /// The metadata of one version of a key: when it was created and deleted.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
@@ -116,6 +83,7 @@ pub(super) struct Metadata {
     /// The versions from `first_version` to `current_version`, without gaps.
     pub versions: Vec<VersionMeta>,
 }
+record!(Metadata, KV2_META);
 
 /// Versions that are deleted for clients, but whose data still has to be deleted.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
@@ -127,16 +95,17 @@ pub(super) struct Garbage {
     /// Number of the last of these versions.
     pub to: u64,
 }
+record!(Garbage, KV2_GARBAGE);
 
 impl Config {
     /// Reads the settings of a mount.
-    pub fn load(mount: MountId, txn: &mut Transaction) -> Result<Self, ApiError> {
-        txn.get(mount, &["c"], kind::KV2_CONFIG)?.map_or(Ok(Self::default()), |bytes| codec::decode(&bytes))
+    pub fn load(view: &mut MountView) -> Result<Self, ApiError> {
+        Ok(view.get(&["c"])?.unwrap_or_default())
     }
 
     /// Writes the settings of a mount.
-    pub fn store(&self, mount: MountId, txn: &mut Transaction) -> Result<(), ApiError> {
-        txn.put(mount, &["c"], kind::KV2_CONFIG, codec::encode(self)?)
+    pub fn store(&self, view: &mut MountView) -> Result<(), ApiError> {
+        view.put(&["c"], self)
     }
 }
 
@@ -169,13 +138,12 @@ impl Metadata {
     }
 
     /// Reads the metadata of a key.
-    pub fn load(location: Location, key: &[&str], txn: &mut Transaction) -> Result<Option<Self>, ApiError> {
-        if let Some(bytes) = txn.get(location.records, &meta_path(key), kind::KV2_META)? {
-            return codec::decode(&bytes).map(|stored: Self| Some(stored.with_absolute_times()));
+    pub fn load(key: &[&str], view: &mut MountView) -> Result<Option<Self>, ApiError> {
+        if let Some(stored) = view.get::<Self>(&meta_path(key))? {
+            return Ok(Some(stored.with_absolute_times()));
         }
-        let Some(v1) = location.v1 else { return Ok(None) };
-        let exists = txn.get(v1.mount, key, kind::KV1)?.is_some();
-        Ok(exists.then(|| Self::of_v1_secret(v1.upgraded_ms)))
+        let Some((mut v1, upgraded_ms)) = view.before_kv_upgrade() else { return Ok(None) };
+        Ok(v1.get_bytes(key, kind::KV1)?.map(|_| Self::of_v1_secret(upgraded_ms)))
     }
 
     /// Metadata of a KV version 1 secret, as if it had been written once, at the time of the
@@ -189,68 +157,49 @@ impl Metadata {
     /// Reads the data of the version `number` of a key.
     pub fn read(
         &self,
-        location: Location,
         key: &[&str],
         number: u64,
-        txn: &mut Transaction,
+        view: &mut MountView,
     ) -> Result<Option<SecretBytes>, ApiError> {
-        let bytes = txn.get(location.records, &["v", &version_name(self.id, number)], kind::KV2_VERSION)?;
-        match (bytes, location.v1) {
-            (None, Some(v1)) if number == 1 => txn.get(v1.mount, key, kind::KV1),
+        let bytes = view.get_bytes(&["v", &version_name(self.id, number)], kind::KV2_VERSION)?;
+        match (bytes, view.before_kv_upgrade()) {
+            (None, Some((mut v1, _))) if number == 1 => v1.get_bytes(key, kind::KV1),
             (bytes, _) => Ok(bytes),
         }
     }
 
     /// Writes `text`, a JSON object, as the data of the version `number` of a key.
-    pub fn write(
-        &self,
-        location: Location,
-        number: u64,
-        text: SecretBytes,
-        txn: &mut Transaction,
-    ) -> Result<(), ApiError> {
-        txn.put(location.records, &["v", &version_name(self.id, number)], kind::KV2_VERSION, text)
+    pub fn write(&self, number: u64, text: SecretBytes, view: &mut MountView) -> Result<(), ApiError> {
+        view.put_bytes(&["v", &version_name(self.id, number)], kind::KV2_VERSION, text)
     }
 
     /// Deletes the data of the version `number` of a key, but not its metadata.
-    pub fn delete_data(
-        &self,
-        location: Location,
-        key: &[&str],
-        number: u64,
-        txn: &mut Transaction,
-    ) -> Result<(), ApiError> {
-        self.delete_v1_secret(location, key, number, txn)?;
-        delete_version(location.records, self.id, number, txn)
+    pub fn delete_data(&self, key: &[&str], number: u64, view: &mut MountView) -> Result<(), ApiError> {
+        self.delete_v1_secret(key, number, view)?;
+        delete_version(self.id, number, view)
     }
 
     /// Deletes the KV version 1 secret of the key if `from` is version 1.
-    fn delete_v1_secret(
-        &self,
-        location: Location,
-        key: &[&str],
-        from: u64,
-        txn: &mut Transaction,
-    ) -> Result<(), ApiError> {
-        match location.v1 {
-            Some(v1) if from == 1 => txn.delete(v1.mount, key),
+    fn delete_v1_secret(&self, key: &[&str], from: u64, view: &mut MountView) -> Result<(), ApiError> {
+        match view.before_kv_upgrade() {
+            Some((mut v1, _)) if from == 1 => v1.delete(key),
             _ => Ok(()),
         }
     }
 
     /// Deletes the metadata of a key and the data of all its versions.
-    pub fn delete(&self, location: Location, key: &[&str], txn: &mut Transaction) -> Result<(), ApiError> {
-        txn.delete(location.records, &meta_path(key))?;
+    pub fn delete(&self, key: &[&str], view: &mut MountView) -> Result<(), ApiError> {
+        view.delete(&meta_path(key))?;
         if self.versions.is_empty() {
             return Ok(());
         }
-        self.delete_v1_secret(location, key, self.first_version, txn)?;
-        discard(location.records, self.id, self.first_version, self.current_version, txn)
+        self.delete_v1_secret(key, self.first_version, view)?;
+        discard(self.id, self.first_version, self.current_version, view)
     }
 
     /// Writes the metadata of a key.
-    pub fn store(&self, mount: MountId, key: &[&str], txn: &mut Transaction) -> Result<(), ApiError> {
-        txn.put(mount, &meta_path(key), kind::KV2_META, codec::encode(&self.with_relative_times())?)
+    pub fn store(&self, key: &[&str], view: &mut MountView) -> Result<(), ApiError> {
+        view.put(&meta_path(key), &self.with_relative_times())
     }
 
     /// The stored form. A time can be earlier than the one before, so differences wrap around.
@@ -317,10 +266,9 @@ impl Metadata {
     /// Deletes the oldest versions of a key if it has more than `max_versions`.
     pub fn delete_excess_versions(
         &mut self,
-        location: Location,
         key: &[&str],
         config: &Config,
-        txn: &mut Transaction,
+        view: &mut MountView,
     ) -> Result<(), ApiError> {
         // As in Vault, the larger setting counts.
         let keep = match self.max_versions.max(config.max_versions) {
@@ -335,8 +283,8 @@ impl Metadata {
         let to = from + excess as u64 - 1;
         self.versions.drain(..excess);
         self.first_version = to + 1;
-        self.delete_v1_secret(location, key, from, txn)?;
-        discard(location.records, self.id, from, to, txn)
+        self.delete_v1_secret(key, from, view)?;
+        discard(self.id, from, to, view)
     }
 
     /// Number of the oldest version as clients see it: 0 until one was deleted by [`Metadata::delete_excess_versions`].
@@ -393,15 +341,15 @@ impl Metadata {
 
 /// Deletes the data of versions. If there are too many for one log entry, the garbage collection
 /// deletes the rest.
-fn discard(mount: MountId, id: Id, from: u64, to: u64, txn: &mut Transaction) -> Result<(), ApiError> {
+fn discard(id: Id, from: u64, to: u64, view: &mut MountView) -> Result<(), ApiError> {
     let direct_to = to.min(from.saturating_add(MAX_DELETED_AT_ONCE - 1));
     for number in from..=direct_to {
-        delete_version(mount, id, number, txn)?;
+        delete_version(id, number, view)?;
     }
     if direct_to < to {
         let rest = Garbage { id, from: direct_to + 1, to };
         let name = format!("{}.{}", hex::encode(id), rest.from);
-        txn.put(mount, &["t", &name], kind::KV2_GARBAGE, codec::encode(&rest)?)?;
+        view.put(&["t", &name], &rest)?;
     }
     Ok(())
 }
@@ -409,20 +357,19 @@ fn discard(mount: MountId, id: Id, from: u64, to: u64, txn: &mut Transaction) ->
 /// Deletes data of versions that clients no longer see. Returns true if there may be more.
 ///
 /// These are the versions that [`discard`] has left.
-pub(super) fn collect_garbage(mount: MountId, txn: &mut Transaction) -> Result<bool, ApiError> {
-    let Some(note) = txn.list(mount, &["t"])?.into_iter().next() else {
+pub(super) fn collect_garbage(view: &mut MountView) -> Result<bool, ApiError> {
+    let Some(note) = view.list(&["t"])?.into_iter().next() else {
         return Ok(false);
     };
-    if let Some(bytes) = txn.get(mount, &["t", &note.name], kind::KV2_GARBAGE)? {
-        let garbage: Garbage = codec::decode(&bytes)?;
-        txn.delete(mount, &["t", &note.name])?;
-        discard(mount, garbage.id, garbage.from, garbage.to, txn)?;
+    if let Some(garbage) = view.get::<Garbage>(&["t", &note.name])? {
+        view.delete(&["t", &note.name])?;
+        discard(garbage.id, garbage.from, garbage.to, view)?;
     }
     Ok(true)
 }
 
-fn delete_version(mount: MountId, id: Id, number: u64, txn: &mut Transaction) -> Result<(), ApiError> {
-    txn.delete(mount, &["v", &version_name(id, number)])
+fn delete_version(id: Id, number: u64, view: &mut MountView) -> Result<(), ApiError> {
+    view.delete(&["v", &version_name(id, number)])
 }
 
 /// Name of the record of a version. All versions of all keys are in one folder, because a put also
@@ -441,17 +388,18 @@ fn meta_path<'a>(key: &[&'a str]) -> Vec<&'a str> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::logical::record::Record;
 
     #[test]
     fn times_survive_storage_as_differences() {
         let mut meta = Metadata::new(1_700_000_000_000);
-        let before = codec::encode(&meta.with_relative_times()).unwrap().len();
+        let before = meta.with_relative_times().to_bytes(1).unwrap().len();
         for now_ms in [1_700_000_000_000, 1_700_000_060_000, 1_600_000_000_000, u64::MAX] {
             meta.add_version(&Config::default(), now_ms);
         }
         assert_eq!(meta.with_relative_times().with_absolute_times(), meta);
         let mut fresh = Metadata::new(1_700_000_000_000);
         fresh.add_version(&Config::default(), fresh.created_ms);
-        assert_eq!(codec::encode(&fresh.with_relative_times()).unwrap().len(), before + 3);
+        assert_eq!(fresh.with_relative_times().to_bytes(1).unwrap().len(), before + 3);
     }
 }

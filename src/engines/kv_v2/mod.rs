@@ -8,11 +8,11 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
-use self::metadata::{Config, Location, Metadata};
+use self::metadata::{Config, Metadata};
 use crate::{
     framework::{
-        Access, Description, Engine, EngineRequest, dispatch, list_response, reads, route, to_json_bytes,
-        writes,
+        Access, Description, Engine, EngineRequest, MountView, dispatch, list_response, reads, route,
+        to_json_bytes, writes,
     },
     logical::{
         error::ApiError,
@@ -25,7 +25,7 @@ use crate::{
         time::go_duration,
     },
     secret::{SecretBytes, SecretString},
-    state::{mounts::MountEntry, transaction::Transaction},
+    state::mounts::MountEntry,
 };
 
 const AREAS: [&str; 6] = ["data", "metadata", "delete", "undelete", "destroy", "subkeys"];
@@ -39,6 +39,7 @@ pub struct KvV2;
 static DESCRIPTION: LazyLock<Description> = LazyLock::new(|| Description {
     name: "kv-v2",
     type_name: "kv",
+    feature_level: 1,
     help: "Key/value store with versions. A write adds a version. Old versions can be read, deleted, undeleted and destroyed.",
     routes: vec![
         route("config", &[Read], Access::Token, reads(read_config)),
@@ -47,81 +48,81 @@ static DESCRIPTION: LazyLock<Description> = LazyLock::new(|| Description {
             "data/*",
             &[Read],
             Access::Token,
-            reads(|request, fields, txn| Key::new(request).read(fields, txn)),
+            reads(|request, fields, view| Key::new(request).read(fields, view)),
         ),
         route(
             "data/*",
             &[Update],
             Access::Token,
-            writes(|request, fields, txn| Key::new(request).put(fields, txn)),
+            writes(|request, fields, view| Key::new(request).put(fields, view)),
         )
         .exists(exists),
         route(
             "data/*",
             &[Patch],
             Access::Token,
-            writes(|request, fields, txn| Key::new(request).patch(fields, txn)),
+            writes(|request, fields, view| Key::new(request).patch(fields, view)),
         ),
         route(
             "data/*",
             &[Delete],
             Access::Token,
-            writes(|request, NoFields, txn| Key::new(request).delete_latest(txn)),
+            writes(|request, NoFields, view| Key::new(request).delete_latest(view)),
         ),
         route(
             "delete/*",
             &[Update],
             Access::Token,
-            writes(|request, fields, txn| Key::new(request).change_versions(Change::Delete, fields, txn)),
+            writes(|request, fields, view| Key::new(request).change_versions(Change::Delete, fields, view)),
         ),
         route(
             "undelete/*",
             &[Update],
             Access::Token,
-            writes(|request, fields, txn| Key::new(request).change_versions(Change::Undelete, fields, txn)),
+            writes(|request, fields, view| Key::new(request).change_versions(Change::Undelete, fields, view)),
         ),
         route(
             "destroy/*",
             &[Update],
             Access::Token,
-            writes(|request, fields, txn| Key::new(request).change_versions(Change::Destroy, fields, txn)),
+            writes(|request, fields, view| Key::new(request).change_versions(Change::Destroy, fields, view)),
         ),
         route(
             "metadata/*",
             &[Read],
             Access::Token,
-            reads(|request, NoFields, txn| Key::new(request).read_metadata(txn)),
+            reads(|request, NoFields, view| Key::new(request).read_metadata(view)),
         ),
         route(
             "metadata/*",
             &[List],
             Access::Token,
-            reads(|request, NoFields, txn| Key::new(request).list(&request.original.page()?, txn)),
+            reads(|request, NoFields, view| Key::new(request).list(&request.original.page()?, view)),
         ),
         route(
             "metadata/*",
             &[Update],
             Access::Token,
-            writes(|request, fields, txn| Key::new(request).write_metadata(false, fields, txn)),
+            writes(|request, fields, view| Key::new(request).write_metadata(false, fields, view)),
         )
         .exists(exists),
         route(
             "metadata/*",
             &[Patch],
             Access::Token,
-            writes(|request, fields, txn| Key::new(request).write_metadata(true, fields, txn)),
+            writes(|request, fields, view| Key::new(request).write_metadata(true, fields, view)),
         ),
         route(
             "metadata/*",
             &[Delete],
             Access::Token,
-            writes(|request, NoFields, txn| Key::new(request).delete_all(txn)),
+            writes(|request, NoFields, view| Key::new(request).delete_all(view)),
         ),
         route(
             "subkeys/*",
             &[Read],
             Access::Token,
-            reads(|request, fields, txn| Key::new(request).subkeys(fields, txn)),
+            reads(|request, fields, view| Key::new(request).subkeys(fields, view)),
         ),
     ],
 });
@@ -191,12 +192,12 @@ impl Engine for KvV2 {
         &DESCRIPTION
     }
 
-    fn handle(&self, request: &EngineRequest<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+    fn handle(&self, request: &EngineRequest<'_>, view: &mut MountView) -> Result<ResponseBody, ApiError> {
         let (area, key) = request.path.split_once('/').unwrap_or((request.path, ""));
         let is_list = request.operation() == List;
         let is_config = request.path == if is_list { "config/" } else { "config" };
         if is_config || (is_list && area == "metadata") {
-            return dispatch(&DESCRIPTION.routes, request, txn);
+            return dispatch(&DESCRIPTION.routes, request, view);
         }
         if !AREAS.contains(&area) || is_list || request.path == area {
             return Ok(wrong_path(request));
@@ -207,7 +208,7 @@ impl Engine for KvV2 {
                 _ => ApiError::NotFound,
             });
         }
-        dispatch(&DESCRIPTION.routes, request, txn).map_err(|error| match error {
+        dispatch(&DESCRIPTION.routes, request, view).map_err(|error| match error {
             // Vault's words for an invalid version.
             ApiError::Invalid(text) if request.operation() == Read => {
                 ApiError::Invalid(format!("Field validation failed: {text}"))
@@ -224,8 +225,8 @@ impl Engine for KvV2 {
         }
     }
 
-    fn collect_garbage(&self, mount: &MountEntry, txn: &mut Transaction) -> Result<bool, ApiError> {
-        metadata::collect_garbage(Location::of(mount).records, txn)
+    fn collect_garbage(&self, view: &mut MountView) -> Result<bool, ApiError> {
+        metadata::collect_garbage(view)
     }
 }
 
@@ -249,16 +250,16 @@ fn wrong_path(request: &EngineRequest<'_>) -> ResponseBody {
     ResponseBody::NotFound(Logical { warnings: vec![warning], ..Logical::default() })
 }
 
-fn exists(request: &EngineRequest<'_>, txn: &mut Transaction) -> Result<bool, ApiError> {
-    Ok(Key::new(request).metadata(txn)?.is_some())
+fn exists(request: &EngineRequest<'_>, view: &mut MountView) -> Result<bool, ApiError> {
+    Ok(Key::new(request).metadata(view)?.is_some())
 }
 
 fn read_config(
-    request: &EngineRequest<'_>,
+    _request: &EngineRequest<'_>,
     _: NoFields,
-    txn: &mut Transaction,
+    view: &mut MountView,
 ) -> Result<ResponseBody, ApiError> {
-    let config = Config::load(Location::of(request.mount).records, txn)?;
+    let config = Config::load(view)?;
     Ok(ResponseBody::data(Map::from_iter([
         ("cas_required".to_owned(), config.cas_required.into()),
         ("delete_version_after".to_owned(), go_duration(config.delete_version_after_s).into()),
@@ -267,24 +268,22 @@ fn read_config(
 }
 
 fn write_config(
-    request: &EngineRequest<'_>,
+    _request: &EngineRequest<'_>,
     fields: ConfigFields,
-    txn: &mut Transaction,
+    view: &mut MountView,
 ) -> Result<ResponseBody, ApiError> {
-    let records = Location::of(request.mount).records;
-    let mut config = Config::load(records, txn)?;
+    let mut config = Config::load(view)?;
     config.max_versions = fields.max_versions.unwrap_or(config.max_versions);
     config.cas_required = fields.cas_required.unwrap_or(config.cas_required);
     if let Some(Seconds(seconds)) = fields.delete_version_after {
         config.delete_version_after_s = seconds.max(-1);
     }
-    config.store(records, txn)?;
+    config.store(view)?;
     Ok(ResponseBody::NoContent)
 }
 
 /// The key that a request is about.
 struct Key<'a> {
-    location: Location,
     segments: Vec<&'a str>,
     data: &'a Map<String, Value>,
 }
@@ -306,23 +305,19 @@ enum Version {
 
 impl<'a> Key<'a> {
     fn new(request: &EngineRequest<'a>) -> Self {
-        Self {
-            location: Location::of(request.mount),
-            segments: segments(request.param("path")).collect(),
-            data: &request.original.data,
-        }
+        Self { segments: segments(request.param("path")).collect(), data: &request.original.data }
     }
 
-    fn metadata(&self, txn: &mut Transaction) -> Result<Option<Metadata>, ApiError> {
-        Metadata::load(self.location, &self.segments, txn)
+    fn metadata(&self, view: &mut MountView) -> Result<Option<Metadata>, ApiError> {
+        Metadata::load(&self.segments, view)
     }
 
-    fn list(&self, page: &Page, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+    fn list(&self, page: &Page, view: &mut MountView) -> Result<ResponseBody, ApiError> {
         let mut folder = vec!["m"];
         folder.extend_from_slice(&self.segments);
-        let mut names = txn.list_page(self.location.records, &folder, page)?;
-        if let Some(v1) = self.location.v1 {
-            names.extend(txn.list_page(v1.mount, &self.segments, page)?);
+        let mut names = view.list_page(&folder, page)?;
+        if let Some((mut v1, _)) = view.before_kv_upgrade() {
+            names.extend(v1.list_page(&self.segments, page)?);
             names.sort_unstable();
             names.dedup();
         }
@@ -330,18 +325,18 @@ impl<'a> Key<'a> {
     }
 
     /// Reads a version. 0 and negative numbers are the latest.
-    fn version(&self, meta: &Metadata, number: i64, txn: &mut Transaction) -> Result<Version, ApiError> {
+    fn version(&self, meta: &Metadata, number: i64, view: &mut MountView) -> Result<Version, ApiError> {
         let number = match u64::try_from(number) {
             Ok(number) if number > 0 => number,
             _ => meta.current_version,
         };
         let version = meta.version(number).ok_or(ApiError::NotFound)?;
         let version_json = meta.version_json(number, version);
-        if version.destroyed || version.is_deleted(txn.now_ms()) {
+        if version.destroyed || version.is_deleted(view.now_ms()) {
             return Ok(Version::Unreadable(version_json));
         }
         let bytes = meta
-            .read(self.location, &self.segments, number, txn)?
+            .read(&self.segments, number, view)?
             .ok_or_else(|| ApiError::internal("reading a version", &"could not find version data"))?;
         Ok(Version::Readable(version_json, bytes))
     }
@@ -349,10 +344,10 @@ impl<'a> Key<'a> {
     fn read(
         &self,
         ReadFields { version: number }: ReadFields,
-        txn: &mut Transaction,
+        view: &mut MountView,
     ) -> Result<ResponseBody, ApiError> {
-        let meta = self.metadata(txn)?.ok_or(ApiError::NotFound)?;
-        let (metadata, bytes) = match self.version(&meta, number, txn)? {
+        let meta = self.metadata(view)?.ok_or(ApiError::NotFound)?;
+        let (metadata, bytes) = match self.version(&meta, number, view)? {
             Version::Readable(metadata, bytes) => (metadata, bytes),
             Version::Unreadable(metadata) => {
                 let body = [("data".to_owned(), Value::Null), ("metadata".to_owned(), metadata.into())];
@@ -375,10 +370,10 @@ impl<'a> Key<'a> {
     fn subkeys(
         &self,
         (ReadFields { version: number }, DepthField { depth }): (ReadFields, DepthField),
-        txn: &mut Transaction,
+        view: &mut MountView,
     ) -> Result<ResponseBody, ApiError> {
-        let meta = self.metadata(txn)?.ok_or(ApiError::NotFound)?;
-        let (metadata, subkeys) = match self.version(&meta, number, txn)? {
+        let meta = self.metadata(view)?.ok_or(ApiError::NotFound)?;
+        let (metadata, subkeys) = match self.version(&meta, number, view)? {
             Version::Readable(metadata, bytes) => (metadata, Some(without_leaves(parse(&bytes)?, depth))),
             Version::Unreadable(metadata) => (metadata, None),
         };
@@ -389,7 +384,7 @@ impl<'a> Key<'a> {
         Ok(if is_missing { ResponseBody::NotFound(logical) } else { ResponseBody::Logical(logical) })
     }
 
-    fn put(&self, fields: WriteFields, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+    fn put(&self, fields: WriteFields, view: &mut MountView) -> Result<ResponseBody, ApiError> {
         let data = match fields.data.get(self.data) {
             Some(data @ (Value::Object(_) | Value::Null)) => data,
             Some(_) => {
@@ -397,26 +392,26 @@ impl<'a> Key<'a> {
             }
             None => return Err(ApiError::invalid("no data provided")),
         };
-        let config = Config::load(self.location.records, txn)?;
-        let meta = self.metadata(txn)?;
+        let config = Config::load(view)?;
+        let meta = self.metadata(view)?;
         self.check_and_set(&fields, &config, meta.as_ref())?;
-        let meta = meta.unwrap_or_else(|| Metadata::new(txn.now_ms()));
-        self.write_version(meta, &config, data, txn)
+        let meta = meta.unwrap_or_else(|| Metadata::new(view.now_ms()));
+        self.write_version(meta, &config, data, view)
     }
 
-    fn patch(&self, fields: WriteFields, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+    fn patch(&self, fields: WriteFields, view: &mut MountView) -> Result<ResponseBody, ApiError> {
         let patch = fields.data.object(self.data)?.ok_or_else(|| ApiError::invalid("no data provided"))?;
-        let config = Config::load(self.location.records, txn)?;
-        let meta = self.metadata(txn)?.ok_or(ApiError::NotFound)?;
+        let config = Config::load(view)?;
+        let meta = self.metadata(view)?.ok_or(ApiError::NotFound)?;
         self.check_and_set(&fields, &config, Some(&meta))?;
-        let mut data = match self.version(&meta, 0, txn)? {
+        let mut data = match self.version(&meta, 0, view)? {
             Version::Readable(_, bytes) => parse(&bytes)?,
             Version::Unreadable(metadata) => {
                 return Ok(ResponseBody::NotFound(Logical { data: Some(metadata), ..Logical::default() }));
             }
         };
         merge(&mut data, patch);
-        self.write_version(meta, &config, &data, txn)
+        self.write_version(meta, &config, &data, view)
     }
 
     fn write_version(
@@ -424,12 +419,12 @@ impl<'a> Key<'a> {
         mut meta: Metadata,
         config: &Config,
         data: &Value,
-        txn: &mut Transaction,
+        view: &mut MountView,
     ) -> Result<ResponseBody, ApiError> {
-        let number = meta.add_version(config, txn.now_ms());
-        meta.write(self.location, number, to_json_bytes(data), txn)?;
-        meta.delete_excess_versions(self.location, &self.segments, config, txn)?;
-        meta.store(self.location.records, &self.segments, txn)?;
+        let number = meta.add_version(config, view.now_ms());
+        meta.write(number, to_json_bytes(data), view)?;
+        meta.delete_excess_versions(&self.segments, config, view)?;
+        meta.store(&self.segments, view)?;
         let version =
             meta.version(number).expect("the newest version is never deleted: at least one is kept");
         Ok(ResponseBody::data(meta.version_json(number, version)))
@@ -464,16 +459,16 @@ impl<'a> Key<'a> {
         }
     }
 
-    fn delete_latest(&self, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
-        let Some(mut meta) = self.metadata(txn)? else {
+    fn delete_latest(&self, view: &mut MountView) -> Result<ResponseBody, ApiError> {
+        let Some(mut meta) = self.metadata(view)? else {
             return Ok(ResponseBody::NoContent);
         };
-        let now_ms = txn.now_ms();
+        let now_ms = view.now_ms();
         let number = meta.current_version;
         if let Some(version) = meta.version_mut(number).filter(|v| !v.destroyed && !v.is_deleted(now_ms)) {
             version.deletion_ms = now_ms;
             meta.updated_ms = now_ms;
-            meta.store(self.location.records, &self.segments, txn)?;
+            meta.store(&self.segments, view)?;
         }
         Ok(ResponseBody::NoContent)
     }
@@ -482,10 +477,10 @@ impl<'a> Key<'a> {
         &self,
         change: Change,
         fields: VersionsField,
-        txn: &mut Transaction,
+        view: &mut MountView,
     ) -> Result<ResponseBody, ApiError> {
         if matches!(change, Change::Delete | Change::Destroy) {
-            txn.mark_delete();
+            view.mark_delete();
         }
         if fields.versions.is_empty() {
             return Err(ApiError::invalid(match change {
@@ -493,13 +488,13 @@ impl<'a> Key<'a> {
                 Change::Delete | Change::Undelete => "No version number provided",
             }));
         }
-        let Some(mut meta) = self.metadata(txn)? else {
+        let Some(mut meta) = self.metadata(view)? else {
             return Ok(ResponseBody::NoContent);
         };
-        let now_ms = txn.now_ms();
+        let now_ms = view.now_ms();
         // An undeleted version is deleted again after the same time as a new one.
         let deletion_ms = match change {
-            Change::Undelete => meta.deletion_ms(&Config::load(self.location.records, txn)?, now_ms),
+            Change::Undelete => meta.deletion_ms(&Config::load(view)?, now_ms),
             Change::Delete | Change::Destroy => now_ms,
         };
         for number in fields.versions {
@@ -511,17 +506,17 @@ impl<'a> Key<'a> {
                 Change::Delete | Change::Undelete => version.deletion_ms = deletion_ms,
                 Change::Destroy => {
                     version.destroyed = true;
-                    meta.delete_data(self.location, &self.segments, number, txn)?;
+                    meta.delete_data(&self.segments, number, view)?;
                 }
             }
         }
         meta.updated_ms = now_ms;
-        meta.store(self.location.records, &self.segments, txn)?;
+        meta.store(&self.segments, view)?;
         Ok(ResponseBody::NoContent)
     }
 
-    fn read_metadata(&self, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
-        Ok(ResponseBody::data(self.metadata(txn)?.ok_or(ApiError::NotFound)?.to_json()))
+    fn read_metadata(&self, view: &mut MountView) -> Result<ResponseBody, ApiError> {
+        Ok(ResponseBody::data(self.metadata(view)?.ok_or(ApiError::NotFound)?.to_json()))
     }
 
     /// Changes the metadata. A patch needs a key that exists.
@@ -529,13 +524,13 @@ impl<'a> Key<'a> {
         &self,
         patch: bool,
         fields: MetadataFields,
-        txn: &mut Transaction,
+        view: &mut MountView,
     ) -> Result<ResponseBody, ApiError> {
-        let found = self.metadata(txn)?;
+        let found = self.metadata(view)?;
         let mut meta = match found {
             Some(meta) => meta,
             None if patch => return Err(ApiError::NotFound),
-            None => Metadata::new(txn.now_ms()),
+            None => Metadata::new(view.now_ms()),
         };
         // As in Vault, `null` resets a field, but `delete_version_after` only in a patch.
         meta.max_versions = fields.max_versions.change().unwrap_or(meta.max_versions);
@@ -565,12 +560,10 @@ impl<'a> Key<'a> {
             meta.current_version = fields.current_version.min(u32::MAX.into());
         }
         check_custom(&meta)?;
-        meta.updated_ms = txn.now_ms();
-        meta.store(self.location.records, &self.segments, txn)?;
+        meta.updated_ms = view.now_ms();
+        meta.store(&self.segments, view)?;
         let mut warnings = Vec::new();
-        if fields.cas_required == Nullable::Value(false)
-            && Config::load(self.location.records, txn)?.cas_required
-        {
+        if fields.cas_required == Nullable::Value(false) && Config::load(view)?.cas_required {
             warnings.push(
                 "\"cas_required\" set to false, but is mandated by backend config. This value will be ignored."
                     .to_owned(),
@@ -579,11 +572,11 @@ impl<'a> Key<'a> {
         Ok(ResponseBody::NoContent.with_warnings(warnings))
     }
 
-    fn delete_all(&self, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
-        let Some(meta) = self.metadata(txn)? else {
+    fn delete_all(&self, view: &mut MountView) -> Result<ResponseBody, ApiError> {
+        let Some(meta) = self.metadata(view)? else {
             return Ok(ResponseBody::NoContent);
         };
-        meta.delete(self.location, &self.segments, txn)?;
+        meta.delete(&self.segments, view)?;
         Ok(ResponseBody::NoContent)
     }
 }

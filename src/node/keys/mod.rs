@@ -20,6 +20,7 @@ use crate::{
     quota::LeaseCounter,
     seal::SealConfig,
     secret::{DerivedKey, RootKey},
+    state::parsed_cache::ParsedCache,
     token::{TokenCache, TokenKey, Unsealed},
 };
 
@@ -122,6 +123,7 @@ impl VaultKeys {
             cluster_name: cluster.name.clone(),
             token_key,
             tokens: TokenCache::default(),
+            parsed: ParsedCache::default(),
             leases: LeaseCounter::default(),
         };
         Self {

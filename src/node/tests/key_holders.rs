@@ -100,7 +100,7 @@ async fn change_keyring(node: &VaultNode, change: impl FnOnce(&mut Keyring)) {
 }
 
 /// Term of the barrier key when the leader's background work is complete.
-async fn settled_term(node: &VaultNode, core: &Core) -> u32 {
+async fn settled_term(node: &VaultNode, core: &std::sync::Arc<Core>) -> u32 {
     let deadline = Instant::now() + Duration::from_secs(20);
     while core.background_step().await.unwrap() == crate::core::Progress::More {
         assert!(Instant::now() < deadline, "the background work does not end");

@@ -12,7 +12,7 @@ use crate::{
         },
         registry,
     },
-    framework::EngineRequest,
+    framework::{EngineRequest, MountView},
     logical::{
         error::ApiError,
         request::{
@@ -135,7 +135,7 @@ impl Core {
             Some((mount, path)) if registry::is_login(mount, path, request.operation) => {
                 let login = EngineRequest::new(request, path, mount, self.lease_limits(), &unsealed);
                 match registry::auth_method(mount) {
-                    Some(method) => method.login_role(&login, &mut txn),
+                    Some(method) => method.login_role(&login, &mut MountView::for_request(&login, &mut txn)),
                     None => Ok(None),
                 }
             }

@@ -14,10 +14,11 @@ use crate::{
         },
         registry,
     },
-    framework::{EngineRequest, list_response},
+    framework::{EngineRequest, MountView, list_response},
     logical::{
         error::ApiError,
         fields::Fields,
+        record::kind,
         request::{
             Operation::{Delete, List, Read, Update},
             Request,
@@ -27,10 +28,7 @@ use crate::{
     },
     policy,
     secret::SecretString,
-    state::{
-        mounts::LeaseLimits,
-        transaction::{Transaction, kind},
-    },
+    state::{mounts::LeaseLimits, transaction::Transaction},
     token::{
         CreateRequest, Creator, TokenHash, TokenRecord, TokenRole, TokenType, Unsealed, describe_token,
         find_by_hash, find_by_token, hash_by_accessor, issue, path_of, renewed_ttl, revoke, revoke_orphan,
@@ -467,7 +465,7 @@ impl Core {
         let mount = table.mounts.iter().find(|mount| mount.id == id).ok_or(ApiError::InvalidToken)?;
         let request = EngineRequest::new(request, "", mount, self.lease_limits(), unsealed);
         let method = registry::auth_method(mount).ok_or(ApiError::InvalidToken)?;
-        Ok((method.renew(&request, record, txn)?, request.limits))
+        Ok((method.renew(&request, record, &mut MountView::for_request(&request, txn))?, request.limits))
     }
 }
 

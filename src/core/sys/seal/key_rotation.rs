@@ -142,7 +142,7 @@ impl Core {
     /// Also stores the number of encryptions. Called on the leader from time to time.
     ///
     /// # Errors
-    /// As [`Core::background_step`].
+    /// If the node is sealed, does not lead or cannot write. A later step does the work.
     pub(in crate::core) async fn rotate_key_if_due(&self) -> Result<Progress, ApiError> {
         let (unsealed, replica) = self.open()?;
         if !replica.leadership().borrow().is_self {

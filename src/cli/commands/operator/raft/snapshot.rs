@@ -23,10 +23,9 @@ use crate::{
         session::Session,
         ui::Ui,
     },
-    logical::time::rfc3339,
+    logical::{record::kind, time::rfc3339},
     seal::{SealConfig, Share},
     secret::RootKey,
-    state::transaction::kind,
 };
 
 const PATH: &str = "sys/storage/raft/snapshot";

@@ -1,0 +1,171 @@
+//! Runs the scheduled tasks of engines on the leader. [`crate::state::tasks`] stores them.
+//!
+//! Each run is a tokio task of its own, so a slow or failing one delays no other. Its transaction
+//! also removes it from the schedule. So its writes take effect exactly once, even if two leaders
+//! run it. A task that fails is scheduled again, later after each failure.
+
+use std::{collections::HashSet, sync::Arc, time::Duration};
+
+use futures_util::future::join_all;
+use keystead_raft::{Consensus, ProposeError, ProposeOutcome};
+use parking_lot::Mutex;
+
+use super::{Progress, catch_panic, into_entry};
+use crate::{
+    barrier::MountId,
+    core::{Core, registry},
+    framework::MountView,
+    logical::error::ApiError,
+    state::{
+        tasks::{self, Task, TaskId},
+        transaction::Transaction,
+    },
+};
+
+/// Maximum number of tasks of one mount that run at a time.
+const MAX_PER_MOUNT: usize = 64;
+/// Maximum number of tasks of all mounts that run at a time.
+const MAX_RUNNING: usize = 1_024;
+/// Maximum number of times that one run starts again, after a preparation or a conflict.
+const MAX_ATTEMPTS: usize = 10;
+/// Time for which a step waits for the tasks that it has started. Slower ones go on without it.
+const STEP_WAIT: Duration = Duration::from_millis(100);
+/// Delay after the first failure in seconds. It doubles with each further one.
+const FIRST_RETRY_S: u64 = 5;
+/// Maximum delay after a failure in seconds.
+const MAX_RETRY_S: u64 = 3_600;
+
+/// The tasks that run on this node.
+pub(in crate::core) type RunningTasks = Mutex<HashSet<(MountId, TaskId)>>;
+
+impl Core {
+    /// Starts the due tasks of all enabled mounts.
+    pub(crate) async fn task_step(self: &Arc<Self>) -> Result<Progress, ApiError> {
+        let runs = self.due_tasks()?.into_iter().map(|key| {
+            let core = Arc::clone(self);
+            self.runtime.spawn(async move {
+                let (mount, id) = &key;
+                let result = match catch_panic(core.run_task(*mount, id)).await {
+                    Err(error) => core.postpone_task(*mount, id, &error).await,
+                    result => result,
+                };
+                core.running_tasks.lock().remove(&key);
+                result
+            })
+        });
+        Ok(match tokio::time::timeout(STEP_WAIT, join_all(runs)).await {
+            Ok(ended) if !ended.iter().any(|run| matches!(run, Ok(Ok(Progress::More)))) => Progress::Done,
+            _ => Progress::More,
+        })
+    }
+
+    /// Returns due tasks that do not run yet, and marks them as running.
+    fn due_tasks(&self) -> Result<Vec<(MountId, TaskId)>, ApiError> {
+        let (unsealed, replica) = self.open()?;
+        let is_disk_full = replica.disk_shortage().is_some_and(|shortage| !shortage.accepts_deletes);
+        if !replica.leadership().borrow().is_self || is_disk_full {
+            return Ok(Vec::new());
+        }
+        let mut txn = Transaction::begin(&unsealed.barrier, &*replica);
+        let mut due = Vec::new();
+        for mount in &self.mounts.table(&unsealed.barrier, &mut txn)?.mounts {
+            // Running tasks are still due, so this also limits their number. An error is in the log,
+            // and must not stop the other mounts.
+            let ids = tasks::due(mount.id, MAX_PER_MOUNT, &txn).unwrap_or_default();
+            due.extend(ids.into_iter().map(|id| (mount.id, id)));
+        }
+        let mut running = self.running_tasks.lock();
+        due.retain(|key| running.len() < MAX_RUNNING && running.insert(key.clone()));
+        Ok(due)
+    }
+
+    /// Runs a task and commits its writes. An error is a failure of the task itself.
+    ///
+    /// [`Progress::Done`] means that nothing was committed. A later step finds the task if it is
+    /// still due.
+    async fn run_task(&self, mount: MountId, id: &TaskId) -> Result<Progress, ApiError> {
+        let mut prepared = None;
+        for _ in 0..MAX_ATTEMPTS {
+            let Ok((unsealed, replica)) = self.open() else { return Ok(Progress::Done) };
+            let mut txn = Transaction::begin(&unsealed.barrier, &*replica);
+            txn.set_prepared(prepared.clone())?;
+            let table = self.mounts.table(&unsealed.barrier, &mut txn)?;
+            let mount = table.mounts.iter().find(|entry| entry.id == mount);
+            let Some(mount) = mount else { return Ok(Progress::Done) };
+            let task = Task::take(mount.id, id, &mut txn)?.filter(|task| task.is_due(txn.now_ms()));
+            let Some(task) = task else { return Ok(Progress::Done) };
+            let engine = registry::engine(mount);
+            let engine = engine.ok_or_else(|| ApiError::invalid("this release does not have the engine"))?;
+            let name: Vec<&str> = task.name.iter().map(String::as_str).collect();
+            let result = engine.run_task(&name, &mut MountView::new(mount, &unsealed, &mut txn));
+            if let Some(preparation) = txn.take_preparation() {
+                // Slow work must not keep the keys of a sealed node in memory.
+                drop((txn, unsealed, replica));
+                prepared = Some(Arc::new(preparation.run().await?));
+                continue;
+            }
+            result?;
+            if let Some(shortage) = replica.disk_shortage().filter(|_| !txn.is_deletion()) {
+                return Err(ApiError::DiskFull(shortage.to_string()));
+            }
+            if let Some(progress) = self.commit_task(&*replica, txn).await? {
+                if progress == Progress::More {
+                    metrics::counter!("keystead_tasks_completed_total", "engine" => mount.engine.clone())
+                        .increment(1);
+                    tracing::debug!(mount = mount.path, task = name.join("/"), "a scheduled task has run");
+                }
+                return Ok(progress);
+            }
+        }
+        Err(ApiError::Busy("the records of the task keep changing".to_owned()))
+    }
+
+    /// Schedules a failed task again. The delay is stored, so it also holds for the next leader.
+    async fn postpone_task(
+        &self,
+        mount: MountId,
+        id: &TaskId,
+        error: &ApiError,
+    ) -> Result<Progress, ApiError> {
+        let (unsealed, replica) = self.open()?;
+        let mut txn = Transaction::begin(&unsealed.barrier, &*replica);
+        let table = self.mounts.table(&unsealed.barrier, &mut txn)?;
+        let Some(mount) = table.mounts.iter().find(|entry| entry.id == mount) else {
+            return Ok(Progress::Done);
+        };
+        // A request may have cancelled the task meanwhile, or given it another time.
+        let task = Task::take(mount.id, id, &mut txn)?.filter(|task| task.is_due(txn.now_ms()));
+        let Some(mut task) = task else { return Ok(Progress::Done) };
+        let retry_in_s = FIRST_RETRY_S.saturating_mul(2_u64.saturating_pow(task.failures)).min(MAX_RETRY_S);
+        task.failures = task.failures.saturating_add(1);
+        task.due_s = txn.now_ms() / 1_000 + retry_in_s;
+        task.schedule(mount.id, &mut txn)?;
+        metrics::counter!("keystead_tasks_failed_total", "engine" => mount.engine.clone()).increment(1);
+        tracing::warn!(
+            mount = mount.path,
+            task = task.name.join("/"),
+            failures = task.failures,
+            retry_in_s,
+            %error,
+            "a scheduled task failed and will run again"
+        );
+        Ok(self.commit_task(&*replica, txn).await?.unwrap_or(Progress::More))
+    }
+
+    /// Commits the transaction of a task. `None` if a record that it has read has changed.
+    async fn commit_task(
+        &self,
+        replica: &dyn Consensus,
+        txn: Transaction,
+    ) -> Result<Option<Progress>, ApiError> {
+        match self.propose_locked(replica, into_entry(txn)?).await {
+            Ok(ProposeOutcome::Applied(_) | ProposeOutcome::Duplicate { .. }) => Ok(Some(Progress::More)),
+            Ok(ProposeOutcome::Conflict { .. }) => Ok(None),
+            Err(error @ (ProposeError::TooLarge { .. } | ProposeError::TooManyOperations { .. })) => {
+                Err(ApiError::TooLarge(error.to_string()))
+            }
+            // This node cannot commit now, which is no failure of the task.
+            Err(_) => Ok(Some(Progress::Done)),
+        }
+    }
+}

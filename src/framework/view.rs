@@ -1,0 +1,172 @@
+//! The records of one mount in a transaction: all that an engine can read and write.
+
+use std::{borrow::Cow, sync::Arc};
+
+use super::EngineRequest;
+use crate::{
+    barrier::{MountId, RecordType},
+    logical::{error::ApiError, page::Page, record::Record},
+    secret::SecretBytes,
+    state::{
+        mounts::MountEntry,
+        parsed_cache::Parsed,
+        preparation::Preparation,
+        tasks::{Task, TaskId},
+        transaction::{ListEntry, Transaction},
+    },
+    token::{CUBBYHOLE, Unsealed, token_hash},
+};
+
+/// The records and tasks of one mount, in a transaction. An engine cannot reach any others.
+///
+/// A path is a list of names, such as `["user", "ana"]`. Reads see earlier writes of the transaction,
+/// but listings do not. The writes take effect together, and only if nothing that was read has
+/// changed. Otherwise the request runs again.
+pub struct MountView<'a> {
+    pub(super) txn: &'a mut Transaction,
+    unsealed: &'a Unsealed,
+    mount: &'a MountEntry,
+    /// The id with which the storage keys of the records begin.
+    root: MountId,
+    /// For the cubbyhole: the name of the folder of the client's token.
+    owner: Option<String>,
+}
+
+impl<'a> MountView<'a> {
+    /// Creates the view of a mount.
+    pub fn new(mount: &'a MountEntry, unsealed: &'a Unsealed, txn: &'a mut Transaction) -> Self {
+        let root = mount.kv_upgrade.map_or(mount.id, |upgrade| upgrade.records);
+        Self { txn, unsealed, mount, root, owner: None }
+    }
+
+    /// Creates the view for a request. In the cubbyhole it has only the records of the client's token.
+    pub fn for_request(request: &EngineRequest<'a>, txn: &'a mut Transaction) -> Self {
+        let view = Self::new(request.mount, request.unsealed, txn);
+        let token = request.original.token.as_ref().filter(|_| request.mount.engine == "cubbyhole");
+        match token.and_then(|token| token_hash(&request.unsealed.token_key, token)) {
+            // They are among the vault's records, because they are deleted with the token.
+            Some(hash) => Self { root: MountId::VAULT, owner: Some(hex::encode(hash)), ..view },
+            None => view,
+        }
+    }
+
+    /// Cluster time of the transaction in milliseconds since the Unix epoch.
+    pub fn now_ms(&self) -> u64 {
+        self.txn.now_ms()
+    }
+
+    /// Reads a record.
+    pub fn get<T: Record>(&mut self, path: &[&str]) -> Result<Option<T>, ApiError> {
+        self.get_bytes(path, T::KIND)?.map(|bytes| T::from_bytes(&bytes)).transpose()
+    }
+
+    /// Like [`get`](Self::get), but decrypts and parses the record only once for each change.
+    ///
+    /// The value is never stale. It is dropped when the node is sealed.
+    pub fn cached<T: Parsed>(&mut self, path: &[&str]) -> Result<Option<Arc<T>>, ApiError> {
+        self.unsealed.parsed.get(self.root, &full_path(&self.owner, path), self.txn)
+    }
+
+    /// Writes a record, in a version that all members of the cluster can read.
+    pub fn put<T: Record>(&mut self, path: &[&str], record: &T) -> Result<(), ApiError> {
+        self.put_bytes(path, T::KIND, record.to_bytes(self.txn.feature_level())?)
+    }
+
+    /// Reads a value that is not a [`Record`], such as JSON text.
+    pub fn get_bytes(&mut self, path: &[&str], kind: RecordType) -> Result<Option<SecretBytes>, ApiError> {
+        self.txn.get(self.root, &full_path(&self.owner, path), kind)
+    }
+
+    /// Writes a value that is not a [`Record`], such as JSON text.
+    pub fn put_bytes(&mut self, path: &[&str], kind: RecordType, bytes: SecretBytes) -> Result<(), ApiError> {
+        self.txn.put(self.root, &full_path(&self.owner, path), kind, bytes)
+    }
+
+    /// Deletes a record, if it exists.
+    pub fn delete(&mut self, path: &[&str]) -> Result<(), ApiError> {
+        self.txn.delete(self.root, &full_path(&self.owner, path))
+    }
+
+    /// Lists all names in a folder, sorted.
+    pub fn list(&mut self, folder: &[&str]) -> Result<Vec<ListEntry>, ApiError> {
+        self.list_page(folder, &Page::default())
+    }
+
+    /// Lists the names in a folder that are on a page, sorted.
+    pub fn list_page(&mut self, folder: &[&str], page: &Page) -> Result<Vec<ListEntry>, ApiError> {
+        let mut names = self.txn.list_page(self.root, &full_path(&self.owner, folder), page)?;
+        if folder.is_empty() {
+            // The folders of the tasks.
+            names.retain(|entry| !entry.name.starts_with('/'));
+        }
+        Ok(names)
+    }
+
+    /// Returns up to `limit` names in a folder, unsorted. The commit does not depend on them.
+    pub fn some_names(&self, folder: &[&str], limit: usize) -> Result<Vec<ListEntry>, ApiError> {
+        self.txn.some_names(self.root, &full_path(&self.owner, folder), limit)
+    }
+
+    /// Schedules a call of [`Engine::run_task`] with the name `task`, at the cluster time `at_ms`.
+    ///
+    /// It replaces the time of a task with the same name. The task runs up to some seconds late, and
+    /// later if there is no leader. The name appears in the log if the task fails.
+    ///
+    /// [`Engine::run_task`]: super::Engine::run_task
+    pub fn schedule(&mut self, at_ms: u64, task: &[&str]) -> Result<(), ApiError> {
+        let name = task.iter().map(|part| (*part).to_owned()).collect();
+        Task::new(at_ms, name).schedule(self.mount.id, self.txn)
+    }
+
+    /// Removes a task from the schedule, if it is there.
+    pub fn cancel(&mut self, task: &[&str]) -> Result<(), ApiError> {
+        Task::take(self.mount.id, &TaskId::of(task), self.txn).map(drop)
+    }
+
+    /// Has slow work done outside of the transaction. `start` describes the work.
+    ///
+    /// The first call returns an error, which the caller must pass on. The handler or task runs again
+    /// when the work is done. Then the call succeeds, and [`prepared`](Self::prepared) has the result.
+    /// The work is repeated if a record that `start` has read changes meanwhile.
+    pub fn prepare(
+        &mut self,
+        start: impl FnOnce(&mut MountView) -> Result<Preparation, ApiError>,
+    ) -> Result<(), ApiError> {
+        if self.txn.is_prepared() {
+            return Ok(());
+        }
+        let Self { unsealed, mount, root, .. } = *self;
+        let owner = self.owner.clone();
+        Err(self.txn.prepare(|txn| start(&mut MountView { txn, unsealed, mount, root, owner })))
+    }
+
+    /// Returns the result of the slow work. Fails if there is none of the type `T`.
+    pub fn prepared<T: Clone + 'static>(&self) -> Result<T, ApiError> {
+        self.txn.prepared()
+    }
+
+    /// Keeps the writes so far: they are committed even if the request fails later.
+    pub fn keep_writes(&mut self) {
+        self.txn.keep_writes();
+    }
+
+    /// Marks the request or task as a deletion, which is possible while a disk is almost full.
+    pub fn mark_delete(&mut self) {
+        self.txn.mark_delete();
+    }
+
+    /// For a KV mount that was upgraded to version 2: the view of its version 1 secrets, and the time
+    /// of the upgrade in milliseconds.
+    pub fn before_kv_upgrade(&mut self) -> Option<(MountView<'_>, u64)> {
+        let Self { unsealed, mount, .. } = *self;
+        let upgraded_ms = mount.kv_upgrade?.upgraded_ms;
+        Some((MountView { txn: self.txn, unsealed, mount, root: mount.id, owner: None }, upgraded_ms))
+    }
+}
+
+fn full_path<'p>(owner: &'p Option<String>, path: &'p [&'p str]) -> Cow<'p, [&'p str]> {
+    match owner {
+        Some(owner) => [&[CUBBYHOLE, owner.as_str()], path].concat().into(),
+        None => path.into(),
+    }
+}
