@@ -1,0 +1,100 @@
+//! The snapshot and the data directory of an earlier release keep working. See `tests/fixtures`.
+
+use std::{
+    fs::File,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use keystead_chaos::{Builder, Cluster, wait};
+use serde_json::{Value, json};
+
+use crate::common::one_node;
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+fn file(name: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/0777fd3").join(name)
+}
+
+/// One node with the settings of `make.py`.
+fn builder() -> Builder {
+    one_node().configure(|_, config| config.lines.push("max_lease_ttl = \"876000h\"".to_owned()))
+}
+
+#[tokio::test]
+async fn snapshot_of_an_earlier_release_is_restored() {
+    let cluster = builder().start().await.unwrap();
+    let path = file("vault.snap").display().to_string();
+    let restored = cluster.cli(0).run(&["operator", "raft", "snapshot", "restore", &path]).await.unwrap();
+    assert_eq!(restored.code, 0, "{}", restored.stderr);
+    unseal_and_use(&cluster).await;
+}
+
+#[tokio::test]
+async fn data_directory_of_an_earlier_release_is_opened() {
+    let cluster = builder().prepare().await.unwrap();
+    let archive = flate2::read::GzDecoder::new(File::open(file("data.tar.gz")).unwrap());
+    tar::Archive::new(archive).unpack(cluster.at(0).data_dir()).unwrap();
+    cluster.at(0).start().await.unwrap();
+    unseal_and_use(&cluster).await;
+}
+
+async fn unseal_and_use(cluster: &Cluster) {
+    let fixture: Value = serde_json::from_reader(File::open(file("fixture.json")).unwrap()).unwrap();
+    let text = |name: &str| fixture[name].as_str().unwrap().to_owned();
+    let node = cluster.at(0);
+    node.set_token(&text("root_token"));
+    node.unseal(&[text("unseal_key")]).await.unwrap();
+    cluster.wait_writable(0, TIMEOUT).await.unwrap();
+    let get = async |path: &str| node.call("GET", path, None).await.unwrap().ok().unwrap().data();
+    let put = async |path: &str, body: Value| node.call("PUT", path, Some(&body)).await.unwrap();
+
+    for (path, expected) in fixture["reads"].as_object().unwrap() {
+        let data = get(path).await;
+        // A later release may add fields. The counter of a quota falls when a token expires.
+        for (name, value) in expected.as_object().unwrap().iter().filter(|(name, _)| *name != "counter") {
+            assert_eq!(&data[name], value, "{name} of {path}");
+        }
+    }
+    assert_eq!(node.put("team/app", &json!({ "n": 4 })).await.unwrap(), 4);
+    let unwrapped = put("sys/wrapping/unwrap", json!({ "token": text("wrapping_token") })).await;
+    assert_eq!(unwrapped.data()["mount"], "v1");
+
+    let mut tokens = vec![text("service_token"), text("batch_token")];
+    for (path, body) in [
+        ("auth/approle/login", json!({ "role_id": "web", "secret_id": "lasting" })),
+        ("auth/userpass/login/ana", json!({ "password": "correct" })),
+        ("auth/token/create/ci", json!({})),
+    ] {
+        let response = put(path, body).await.ok().unwrap().json();
+        tokens.push(response["auth"]["client_token"].as_str().unwrap().to_owned());
+    }
+    assert_eq!(put("auth/userpass/login/locked", json!({ "password": "correct" })).await.status, 400);
+    tokens.push(log_in_with_certificate(cluster, "web").await.unwrap());
+    assert_eq!(log_in_with_certificate(cluster, "revoked").await, None);
+    for token in tokens {
+        let client = node.client().with_token(token);
+        assert_eq!(client.call("GET", "v1/app", None).await.unwrap().status, 200);
+        assert_eq!(client.call("GET", "moved/app", None).await.unwrap().status, 403);
+    }
+
+    wait::until("the expired token and secret ID to be deleted", TIMEOUT, || async {
+        let secret_ids = get("auth/approle/role/web/secret-id?list=true").await;
+        let accessors = get("auth/token/accessors?list=true").await.to_string();
+        let is_deleted = secret_ids["keys"].as_array().unwrap().len() == 1
+            && !accessors.contains(&text("expired_accessor"));
+        if is_deleted { Ok(()) } else { Err(format!("{secret_ids} {accessors}")) }
+    })
+    .await
+    .unwrap();
+}
+
+/// Returns the token of a login. `None` if it is refused.
+async fn log_in_with_certificate(cluster: &Cluster, name: &str) -> Option<String> {
+    let path = |name: String| file(&name).display().to_string();
+    let cli = cluster.cli(0).with("VAULT_CLIENT_CERT", path(format!("{name}.pem")));
+    let cli = cli.with("VAULT_CLIENT_KEY", path(format!("{name}-key.pem")));
+    let login = cli.run(&["write", "-force", "-field=token", "auth/cert/login"]).await.unwrap();
+    (login.code == 0).then(|| login.stdout.trim().to_owned())
+}
