@@ -16,7 +16,7 @@ mod device;
 mod entry;
 mod file;
 mod queue;
-mod settings;
+pub(crate) mod settings;
 mod sink;
 
 #[cfg(test)]
@@ -34,7 +34,6 @@ use std::{
 use parking_lot::Mutex;
 
 pub use settings::{AUDIT_PATH, AuditTable, DeviceConfig};
-pub(crate) use settings::{handle_devices, handle_hash, handle_key, handle_request_headers, save_heads};
 
 pub use crate::config::AuditDeviceKind as DeviceKind;
 

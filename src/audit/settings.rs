@@ -4,6 +4,8 @@
 use std::collections::BTreeMap;
 
 use bincode::{Decode, Encode};
+use schemars::JsonSchema;
+use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
 use super::{AllowedDevices, DeviceKind, chain::ChainHead, entry::Salt, file, sink};
@@ -11,14 +13,14 @@ use crate::{
     barrier::MountId,
     logical::{
         error::ApiError,
-        fields::{Fields, parse_bool},
+        fields::{Pairs, parse_bool},
         path::segments,
         record::record,
-        request::{Operation, Request},
+        request::Request,
         response::ResponseBody,
         time::rfc3339,
     },
-    secret::random_array,
+    secret::{SecretString, random_array},
     state::transaction::Transaction,
 };
 
@@ -136,48 +138,96 @@ impl AuditTable {
     }
 }
 
-/// Handles requests to `sys/audit` and `sys/audit/<path>`.
-pub(crate) fn handle_devices(
-    request: &Request,
+/// The fields of a request that enables an audit device.
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(default)]
+pub(crate) struct DeviceFields {
+    /// Type of the device: file, syslog or socket.
+    r#type: String,
+    /// Description of the device.
+    description: String,
+    /// Options of the device, such as file_path.
+    options: Pairs,
+    /// Stored and shown, without an effect.
+    local: bool,
+}
+
+/// The fields of `sys/audit-hash/<path>`.
+#[derive(Deserialize, JsonSchema)]
+pub(crate) struct HashFields {
+    /// The text to hash.
+    input: Option<SecretString>,
+}
+
+/// The fields of a request that makes audit devices record a header.
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(default)]
+pub(crate) struct HeaderFields {
+    /// If true, the value of the header is hashed.
+    hmac: bool,
+}
+
+/// The fields with which a node stores the chain heads of its audit devices.
+#[derive(Deserialize, JsonSchema)]
+pub(crate) struct HeadsFields {
+    /// Name of the node.
+    node: String,
+    /// The newest head of each device.
+    heads: Vec<SentHead>,
+}
+
+/// A [`ChainHead`] with the id of its device. Bytes are in hex.
+#[derive(Deserialize, JsonSchema)]
+struct SentHead {
+    device: String,
+    boot: String,
+    seq: u64,
+    mac: String,
+    at_ms: u64,
+}
+
+/// Responds with the enabled devices.
+pub(crate) fn list_devices(txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+    let table = AuditTable::load(txn)?;
+    let devices = table.devices.iter().map(|device| (device.path.clone(), device.to_json()));
+    Ok(ResponseBody::data_and_top_level(devices.collect()))
+}
+
+/// Enables a device. `name` is its path without the final slash.
+pub(crate) fn enable_device(
+    name: &str,
+    fields: DeviceFields,
     allowed: &AllowedDevices,
     txn: &mut Transaction,
 ) -> Result<ResponseBody, ApiError> {
-    let below = request.path.as_str().strip_prefix("sys/audit/").unwrap_or_default();
     let mut table = AuditTable::load(txn)?;
-    if below.is_empty() {
-        let devices = table.devices.iter().map(|device| (device.path.clone(), device.to_json()));
-        return Ok(ResponseBody::data_and_top_level(devices.collect()));
-    }
-    let path = format!("{below}/");
-    match request.operation {
-        Operation::Update => {
-            let device = enable(path, &Fields(&request.data), &table, allowed)?;
-            let at = table.devices.partition_point(|other| other.path < device.path);
-            table.devices.insert(at, device);
-            table.store(txn)?;
-            Ok(ResponseBody::NoContent)
-        }
-        Operation::Delete => {
-            if let Some(at) = table.devices.iter().position(|device| device.path == path) {
-                let device = table.devices.remove(at);
-                let (file_path, chain_key) = (device.file_path().to_owned(), device.chain_key);
-                let kept = DisabledDevice { path, file_path, chain_key, disabled_ms: txn.now_ms() };
-                txn.store(&[DISABLED, &hex::encode(device.id)], &kept)?;
-                table.store(txn)?;
-            }
-            Ok(ResponseBody::NoContent)
-        }
-        _ => Err(ApiError::UnsupportedOperation { authenticated: true }),
-    }
+    let device = new_device(format!("{name}/"), fields, &table, allowed)?;
+    let at = table.devices.partition_point(|other| other.path < device.path);
+    table.devices.insert(at, device);
+    table.store(txn)?;
+    Ok(ResponseBody::NoContent)
 }
 
-fn enable(
+/// Disables a device, and keeps what is needed to verify its files.
+pub(crate) fn disable_device(name: &str, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+    let (mut table, path) = (AuditTable::load(txn)?, format!("{name}/"));
+    if let Some(at) = table.devices.iter().position(|device| device.path == path) {
+        let device = table.devices.remove(at);
+        let (file_path, chain_key) = (device.file_path().to_owned(), device.chain_key);
+        let kept = DisabledDevice { path, file_path, chain_key, disabled_ms: txn.now_ms() };
+        txn.store(&[DISABLED, &hex::encode(device.id)], &kept)?;
+        table.store(txn)?;
+    }
+    Ok(ResponseBody::NoContent)
+}
+
+fn new_device(
     path: String,
-    fields: &Fields<'_>,
+    fields: DeviceFields,
     table: &AuditTable,
     allowed: &AllowedDevices,
 ) -> Result<DeviceConfig, ApiError> {
-    let sent = fields.text_or_empty("type")?;
+    let sent = fields.r#type;
     let kind = DeviceKind::parse(&sent).ok_or_else(|| {
         let name = if sent.len() <= 64 { sent.as_str() } else { "(a very long name)" };
         ApiError::invalid(format!("unknown backend type: \"{name}\""))
@@ -188,7 +238,7 @@ fn enable(
     if table.devices.len() == MAX_DEVICES {
         return Err(ApiError::invalid(format!("cannot enable more than {MAX_DEVICES} audit devices")));
     }
-    let options = fields.pairs("options")?.unwrap_or_default();
+    let options = fields.options.0;
     let flag = |name: &str| match options.get(name) {
         None => Ok(None),
         Some(text) => {
@@ -200,8 +250,8 @@ fn enable(
         path,
         id: random_array(),
         kind,
-        description: fields.text_or_empty("description")?,
-        local: fields.flag("local")?.unwrap_or(false),
+        description: fields.description,
+        local: fields.local,
         salt: random_array(),
         chain_key: random_array(),
         log_raw: flag("log_raw")?.unwrap_or(false),
@@ -313,19 +363,18 @@ fn check_mode(mode: &str) -> Result<(), ApiError> {
 }
 
 /// Handles requests to `sys/audit-hash/<path>`, which hash a value as the device does.
-pub(crate) fn handle_hash(request: &Request, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
-    let device = named("sys/audit-hash/", request, txn)?;
-    let input = Fields(&request.data).text("input")?;
-    let input = input.ok_or_else(|| ApiError::invalid("the \"input\" parameter is empty"))?;
-    let hash = Salt::new(&device.salt).hash(&input);
+pub(crate) fn hash(name: &str, fields: HashFields, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+    let table = AuditTable::load(txn)?;
+    let device = table.at(&format!("{name}/")).ok_or_else(|| unknown_device(name))?;
+    let input = fields.input.ok_or_else(|| ApiError::invalid("the \"input\" parameter is empty"))?;
+    let hash = Salt::new(&device.salt).hash(input.expose());
     Ok(ResponseBody::data_and_top_level(Map::from_iter([("hash".to_owned(), hash.into())])))
 }
 
 /// Handles requests to `sys/audit-key/<path>`: the keys and MACs that `audit verify` needs.
 ///
 /// The field `disabled` has the same data for all earlier devices with this path, the oldest first.
-pub(crate) fn handle_key(request: &Request, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
-    let name = request.path.as_str().strip_prefix("sys/audit-key/").unwrap_or_default();
+pub(crate) fn read_key(name: &str, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
     let path = format!("{name}/");
     let mut disabled = Vec::new();
     for id in txn.list(MountId::VAULT, &[DISABLED])? {
@@ -384,13 +433,6 @@ fn unknown_device(name: &str) -> ApiError {
     ApiError::invalid(format!("unknown audit backend: \"{name}\""))
 }
 
-fn named(prefix: &str, request: &Request, txn: &mut Transaction) -> Result<DeviceConfig, ApiError> {
-    let below = request.path.as_str().strip_prefix(prefix).unwrap_or_default();
-    let table = AuditTable::load(txn)?;
-    let found = table.at(&format!("{below}/")).cloned();
-    found.ok_or_else(|| unknown_device(below))
-}
-
 /// The newest MACs of one audit device on one node, one for each boot.
 #[derive(Default, Encode, Decode)]
 struct ChainHeads(Vec<ChainHead>);
@@ -400,64 +442,64 @@ fn load_heads(id: &str, node: &str, txn: &mut Transaction) -> Result<Vec<ChainHe
     Ok(txn.load::<ChainHeads>(&["audit-head", id, node])?.unwrap_or_default().0)
 }
 
-/// Handles requests to `sys/config/auditing/request-headers` and its subpaths.
-pub(crate) fn handle_request_headers(
+/// Responds with a recorded header, or with all of them if `name` is empty.
+pub(crate) fn read_headers(
+    name: &str,
     request: &Request,
     txn: &mut Transaction,
 ) -> Result<ResponseBody, ApiError> {
-    let name = request.path.as_str().strip_prefix("sys/config/auditing/request-headers/").unwrap_or_default();
-    let mut table = AuditTable::load(txn)?;
+    let table = AuditTable::load(txn)?;
     let to_json = |(name, hmac): (&str, bool)| (name.to_owned(), json!({ "hmac": hmac }));
-    match request.operation {
-        Operation::Read if name.is_empty() => {
-            let all: Map<String, Value> = table.recorded_headers().map(to_json).collect();
-            Ok(ResponseBody::data_and_top_level(Map::from_iter([("headers".to_owned(), all.into())])))
-        }
-        // Terraform's provider expects the name as it was sent, and this error message.
-        Operation::Read => match table.recorded_headers().find(|(known, _)| *known == name) {
-            Some((_, hmac)) => {
-                let asked = segments(request.path.sent()).last().unwrap_or(name);
-                Ok(ResponseBody::data_and_top_level(Map::from_iter([to_json((asked, hmac))])))
-            }
-            None => Err(ApiError::invalid("Could not find header in config")),
-        },
-        Operation::Update => {
-            // Entries contain the token in another field.
-            let secret = ["x-vault-token", "authorization", "cookie"].contains(&name);
-            let plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
-            if name.is_empty() || name.len() > 128 || !plain || secret {
-                return Err(ApiError::invalid("this header cannot be recorded"));
-            }
-            let hmac = Fields(&request.data).flag("hmac")?.unwrap_or(false);
-            table.headers.insert(name.to_owned(), hmac);
-            if table.headers.len() > MAX_HEADERS {
-                return Err(ApiError::invalid(format!("cannot record more than {MAX_HEADERS} headers")));
-            }
-            table.store(txn)?;
-            Ok(ResponseBody::NoContent)
-        }
-        Operation::Delete => {
-            if table.headers.remove(name).is_some() {
-                table.store(txn)?;
-            }
-            Ok(ResponseBody::NoContent)
-        }
-        _ => Err(ApiError::UnsupportedOperation { authenticated: true }),
+    if name.is_empty() {
+        let all: Map<String, Value> = table.recorded_headers().map(to_json).collect();
+        return Ok(ResponseBody::data_and_top_level(Map::from_iter([("headers".to_owned(), all.into())])));
     }
+    // Terraform's provider expects the name as it was sent, and this error message.
+    let found = table.recorded_headers().find(|(known, _)| *known == name);
+    let (_, hmac) = found.ok_or_else(|| ApiError::invalid("Could not find header in config"))?;
+    let asked = segments(request.path.sent()).last().unwrap_or(name);
+    Ok(ResponseBody::data_and_top_level(Map::from_iter([to_json((asked, hmac))])))
+}
+
+/// Makes the audit devices record a header.
+pub(crate) fn write_header(
+    name: &str,
+    fields: HeaderFields,
+    txn: &mut Transaction,
+) -> Result<ResponseBody, ApiError> {
+    // Entries contain the token in another field.
+    let secret = ["x-vault-token", "authorization", "cookie"].contains(&name);
+    let plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
+    if name.is_empty() || name.len() > 128 || !plain || secret {
+        return Err(ApiError::invalid("this header cannot be recorded"));
+    }
+    let mut table = AuditTable::load(txn)?;
+    table.headers.insert(name.to_owned(), fields.hmac);
+    if table.headers.len() > MAX_HEADERS {
+        return Err(ApiError::invalid(format!("cannot record more than {MAX_HEADERS} headers")));
+    }
+    table.store(txn)?;
+    Ok(ResponseBody::NoContent)
+}
+
+/// Stops recording a header.
+pub(crate) fn delete_header(name: &str, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+    let mut table = AuditTable::load(txn)?;
+    if table.headers.remove(name).is_some() {
+        table.store(txn)?;
+    }
+    Ok(ResponseBody::NoContent)
 }
 
 /// Stores the newest MACs of a node's audit devices, with which `audit verify` finds changes.
-pub(crate) fn save_heads(request: &Request, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
-    let fields = Fields(&request.data);
-    let node = fields.text_or_empty("node")?;
-    let malformed = || ApiError::invalid("invalid chain heads");
-    for sent in fields.value("heads").and_then(Value::as_array).ok_or_else(malformed)? {
-        let text = |name: &str| sent.get(name).and_then(Value::as_str).ok_or_else(malformed);
-        let number = |name: &str| sent.get(name).and_then(Value::as_u64).ok_or_else(malformed);
-        let mut head = ChainHead { boot: [0; 8], seq: number("seq")?, mac: [0; 32], at_ms: number("at_ms")? };
-        hex::decode_to_slice(text("boot")?, &mut head.boot).map_err(|_| malformed())?;
-        hex::decode_to_slice(text("mac")?, &mut head.mac).map_err(|_| malformed())?;
-        let id = text("device")?;
+pub(crate) fn save_heads(fields: HeadsFields, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+    let node = fields.node;
+    let malformed = |_| ApiError::invalid("invalid chain heads");
+    for sent in &fields.heads {
+        let mut head = ChainHead { boot: [0; 8], seq: sent.seq, mac: [0; 32], at_ms: sent.at_ms };
+        hex::decode_to_slice(&sent.boot, &mut head.boot).map_err(malformed)?;
+        hex::decode_to_slice(&sent.mac, &mut head.mac).map_err(malformed)?;
+        let id = sent.device.as_str();
         let mut heads = load_heads(id, &node, txn)?;
         match heads.iter_mut().find(|known| known.boot == head.boot) {
             // A delayed request must not replace a newer head.

@@ -12,6 +12,8 @@ use std::{
 
 use keystead_raft::{BoxFuture, Consensus};
 use keystead_storage::LogEngineName;
+use schemars::JsonSchema;
+use serde::Deserialize;
 use serde_json::{Map, Value};
 
 use super::membership::Membership;
@@ -436,7 +438,8 @@ pub struct LeaderStatus {
 }
 
 /// The fields of `sys/init`. The node checks their combination.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize, JsonSchema)]
+#[serde(default)]
 pub struct InitRequest {
     /// Number of unseal shares.
     pub secret_shares: u64,
@@ -663,6 +666,8 @@ pub enum GenerateRootRequest {
 }
 
 /// The fields of `sys/storage/raft/join`.
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(default)]
 pub struct JoinRequest {
     /// Base URL of a member's API.
     pub leader_api_addr: String,

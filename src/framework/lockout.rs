@@ -6,12 +6,18 @@
 //! the place of the user name.
 
 use bincode::{Decode, Encode};
+use schemars::JsonSchema;
+use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
 use super::MountView;
 use crate::{
     config::{LockoutConfig, UserLockouts},
-    logical::{error::ApiError, fields::Fields, record::record},
+    logical::{
+        error::ApiError,
+        fields::{Ttl, parse_value},
+        record::record,
+    },
     secret::random_array,
     state::{mounts::MountEntry, transaction::Transaction},
     token::Unsealed,
@@ -21,6 +27,22 @@ const CONFIG_PATH: [&str; 1] = ["lockout-config"];
 /// Number of records for failed logins of unknown users. Each login takes a random one, so that
 /// logins at the same time rarely conflict.
 const UNKNOWN_RECORDS: u16 = 4_096;
+
+/// The fields of a mount's `user_lockout_config`.
+#[derive(Default, PartialEq, Deserialize, JsonSchema)]
+pub struct LockoutFields {
+    /// Number of failed logins that lock a user out.
+    #[schemars(with = "Option<u64>")]
+    lockout_threshold: Option<Value>,
+    /// Time for which a user is locked out.
+    #[schemars(with = "Option<Ttl>")]
+    lockout_duration: Option<Value>,
+    /// Time without a failed login after which the count starts again.
+    #[schemars(with = "Option<Ttl>")]
+    lockout_counter_reset_duration: Option<Value>,
+    /// If true, users are never locked out.
+    lockout_disable: Option<bool>,
+}
 
 record!(LockoutConfig);
 
@@ -36,26 +58,25 @@ impl LockoutConfig {
     ///
     /// # Errors
     /// [`ApiError::Invalid`] for an invalid setting.
-    pub fn tune(sent: &Fields<'_>, server: Self, view: &mut MountView) -> Result<(), ApiError> {
+    pub fn tune(sent: &LockoutFields, server: Self, view: &mut MountView) -> Result<(), ApiError> {
         let mut config = Self::stored(view)?.unwrap_or(server);
         // The CLI sends all settings. An empty text means no change. As in Vault, 0 is the setting
         // of the server, and only `lockout_disable` switches the lockout off.
-        let given = |name: &str| sent.value(name).is_some_and(|value| value.as_str() != Some(""));
-        if given("lockout_threshold") {
-            config.threshold = match sent.count("lockout_threshold")? {
+        if let Some(count) = sent.lockout_threshold.as_ref().filter(|sent| *sent != "") {
+            config.threshold = match parse_value::<u64>("lockout_threshold", count)? {
                 0 => server.threshold,
                 count => u32::try_from(count).unwrap_or(u32::MAX),
             };
         }
-        for (name, seconds, default_s) in [
-            ("lockout_duration", &mut config.duration_s, server.duration_s),
-            ("lockout_counter_reset_duration", &mut config.reset_s, server.reset_s),
-        ] {
-            if given(name) {
-                *seconds = sent.ttl_s(name)?.filter(|sent| *sent > 0).unwrap_or(default_s);
-            }
-        }
-        config.disabled = sent.flag("lockout_disable")?.unwrap_or(config.disabled);
+        let seconds = |name: &str, sent: &Option<Value>, current_s: u64, default_s: u64| {
+            let Some(sent) = sent.as_ref().filter(|sent| *sent != "") else { return Ok(current_s) };
+            parse_value(name, sent).map(|Ttl(sent_s)| if sent_s == 0 { default_s } else { sent_s })
+        };
+        config.duration_s =
+            seconds("lockout_duration", &sent.lockout_duration, config.duration_s, server.duration_s)?;
+        let reset = &sent.lockout_counter_reset_duration;
+        config.reset_s = seconds("lockout_counter_reset_duration", reset, config.reset_s, server.reset_s)?;
+        config.disabled = sent.lockout_disable.unwrap_or(config.disabled);
         view.put(&CONFIG_PATH, &config)
     }
 

@@ -1,10 +1,10 @@
 //! The parameters `after` and `limit` of a LIST request, as in OpenBao.
 
+use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::{
     error::ApiError,
-    fields::Fields,
     request::{Operation, Request},
     response::ResponseBody,
 };
@@ -16,6 +16,12 @@ pub struct Page {
     pub after: String,
     /// Maximum number of keys. `None` for all.
     pub limit: Option<usize>,
+}
+
+#[derive(Deserialize)]
+struct PageFields {
+    after: Option<String>,
+    limit: Option<i64>,
 }
 
 impl Page {
@@ -61,9 +67,9 @@ impl Request {
         if self.operation != Operation::List {
             return Ok(Page::default());
         }
-        let fields = Fields(&self.data);
-        let limit = fields.integer("limit")?.and_then(|limit| usize::try_from(limit).ok());
-        Ok(Page { after: fields.text_or_empty("after")?, limit: limit.filter(|limit| *limit > 0) })
+        let PageFields { after, limit } = self.fields()?;
+        let limit = limit.and_then(|limit| usize::try_from(limit).ok());
+        Ok(Page { after: after.unwrap_or_default(), limit: limit.filter(|limit| *limit > 0) })
     }
 
     /// Returns the names of the fields that every request with this operation may have.

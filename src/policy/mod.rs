@@ -12,7 +12,7 @@ mod cache;
 mod param;
 mod parse;
 pub mod password_policies;
-mod store;
+pub(crate) mod store;
 
 #[cfg(test)]
 mod model_tests;
@@ -23,7 +23,7 @@ pub use acl::{Acl, AclDecision, AclRequest, Reason};
 pub use cache::{EPOCH_PATH, PolicyCache};
 pub use param::{FORMER_NAMES, ParamValue};
 pub use parse::{Capability, CapabilitySet, Policy, PolicyError, Rule};
+pub(crate) use store::PolicyEpoch;
 #[cfg(test)]
 pub(crate) use store::PolicyText;
 pub use store::exists;
-pub(crate) use store::{PolicyEpoch, handle_policies};

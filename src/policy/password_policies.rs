@@ -6,18 +6,16 @@ use std::{
 };
 
 use bincode::{Decode, Encode};
+use schemars::JsonSchema;
+use serde::Deserialize;
 use serde_json::{Map, Value};
 use zeroize::Zeroizing;
 
-use crate::{barrier::MountId, config::hcl, secret::fill_random};
 use crate::{
-    logical::{
-        error::ApiError,
-        fields::Fields,
-        record::record,
-        request::{Operation, Request},
-        response::ResponseBody,
-    },
+    barrier::MountId,
+    config::hcl,
+    logical::{error::ApiError, record::record, request::Request, response::ResponseBody},
+    secret::fill_random,
     state::{blocking::blocking_if, transaction::Transaction},
 };
 
@@ -186,53 +184,76 @@ impl Random {
     }
 }
 
-/// Handles requests to `sys/policies/password`, `<name>` and `<name>/generate` below it.
-pub(crate) fn handle_password_policies(
+/// The fields of a request that writes a password policy.
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(default)]
+pub(crate) struct PolicyFields {
+    /// The policy in HCL: the length of a password, and rules about its characters.
+    policy: String,
+}
+
+/// Responds with the names of the password policies.
+pub(crate) fn list(request: &Request, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+    let names = txn.list_page(MountId::VAULT, &["password-policy"], &request.page()?)?;
+    ResponseBody::keys(names.into_iter().map(|name| name.name).collect())
+}
+
+/// Responds with the text of a policy, or at `<name>/generate` with a new password.
+pub(crate) fn read(request: &Request, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+    let (name, generate) = name_of(request)?;
+    let text = load(name, txn)?.ok_or(ApiError::NotFound)?;
+    let (field, value) = if generate {
+        let policy = PasswordPolicy::parse(&text);
+        let policy =
+            policy.map_err(|error| ApiError::internal("parsing a stored password policy", &error))?;
+        ("password", policy.generate()?)
+    } else {
+        ("policy", text)
+    };
+    Ok(ResponseBody::data(Map::from_iter([(field.to_owned(), Value::from(value))])))
+}
+
+/// Stores a password policy.
+pub(crate) fn write(
     request: &Request,
+    fields: PolicyFields,
     txn: &mut Transaction,
 ) -> Result<ResponseBody, ApiError> {
+    let ((name, _), text) = (name_of(request)?, fields.policy);
+    if text.is_empty() {
+        return Err(ApiError::invalid("missing policy"));
+    }
+    let policy = PasswordPolicy::parse(&text)
+        .map_err(|why| ApiError::invalid(format!("failed to parse policy: {why}")))?;
+    // Refuses rules that no password can satisfy.
+    policy.generate()?;
+    txn.store(&["password-policy", name], &PasswordPolicyText(text))?;
+    Ok(ResponseBody::NoContent)
+}
+
+/// Deletes a password policy.
+pub(crate) fn delete(request: &Request, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+    let (name, _) = name_of(request)?;
+    if load(name, txn)?.is_some() {
+        txn.delete(MountId::VAULT, &["password-policy", name])?;
+    }
+    Ok(ResponseBody::NoContent)
+}
+
+/// Returns the name of the policy in the path of a request, and whether `/generate` follows it.
+fn name_of(request: &Request) -> Result<(&str, bool), ApiError> {
     let below = request.path.as_str().strip_prefix("sys/policies/password/").unwrap_or_default();
-    if below.is_empty() {
-        let names = txn.list_page(MountId::VAULT, &["password-policy"], &request.page()?)?;
-        return ResponseBody::keys(names.into_iter().map(|name| name.name).collect());
-    }
-    let (name, generate) = below.strip_suffix("/generate").map_or((below, false), |name| (name, true));
-    if name.contains('/') {
-        return Err(ApiError::UnsupportedPath { authenticated: true });
-    }
-    let stored = txn.load(&["password-policy", name])?.map(|PasswordPolicyText(text)| text);
-    let one = |field: &str, text: String| {
-        ResponseBody::data(Map::from_iter([(field.to_owned(), Value::from(text))]))
-    };
-    match (request.operation, generate) {
-        (Operation::Read, false) => stored.map(|text| one("policy", text)).ok_or(ApiError::NotFound),
-        (Operation::Read, true) => {
-            let text = stored.ok_or(ApiError::NotFound)?;
-            let policy = PasswordPolicy::parse(&text);
-            let policy =
-                policy.map_err(|error| ApiError::internal("parsing a stored password policy", &error))?;
-            policy.generate().map(|password| one("password", password))
+    match below.strip_suffix("/generate").map_or((below, false), |name| (name, true)) {
+        (name, _) if name.contains('/') => Err(ApiError::UnsupportedPath { authenticated: true }),
+        (_, true) if request.operation.writes() => {
+            Err(ApiError::UnsupportedOperation { authenticated: true })
         }
-        (Operation::Update, false) => {
-            let text = Fields(&request.data).text_or_empty("policy")?;
-            if text.is_empty() {
-                return Err(ApiError::invalid("missing policy"));
-            }
-            let policy = PasswordPolicy::parse(&text)
-                .map_err(|why| ApiError::invalid(format!("failed to parse policy: {why}")))?;
-            // Refuses rules that no password can satisfy.
-            policy.generate()?;
-            txn.store(&["password-policy", name], &PasswordPolicyText(text))?;
-            Ok(ResponseBody::NoContent)
-        }
-        (Operation::Delete, false) => {
-            if stored.is_some() {
-                txn.delete(MountId::VAULT, &["password-policy", name])?;
-            }
-            Ok(ResponseBody::NoContent)
-        }
-        _ => Err(ApiError::UnsupportedOperation { authenticated: true }),
+        named => Ok(named),
     }
+}
+
+fn load(name: &str, txn: &mut Transaction) -> Result<Option<String>, ApiError> {
+    Ok(txn.load(&["password-policy", name])?.map(|PasswordPolicyText(text)| text))
 }
 
 #[cfg(test)]

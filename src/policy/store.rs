@@ -2,18 +2,14 @@
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bincode::{Decode, Encode};
+use schemars::JsonSchema;
+use serde::Deserialize;
 use serde_json::{Map, Value};
 
 use super::{builtin, cache::EPOCH_PATH, parse::Policy};
 use crate::{
     barrier::MountId,
-    logical::{
-        error::ApiError,
-        fields::Fields,
-        record::record,
-        request::{Operation, Request},
-        response::ResponseBody,
-    },
+    logical::{error::ApiError, record::record, request::Request, response::ResponseBody},
     state::transaction::Transaction,
 };
 
@@ -61,39 +57,39 @@ pub fn exists(name: &str, txn: &mut Transaction) -> Result<bool, ApiError> {
     text(name, txn).map(|text| text.is_some())
 }
 
-/// Handles requests to `sys/policies/acl` and `sys/policy`, which read and write ACL policies.
-pub(crate) fn handle_policies(request: &Request, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
-    let path = request.path.as_str();
-    let old = !path.starts_with("sys/policies/");
-    let folder = if old { "sys/policy/" } else { "sys/policies/acl/" };
-    let name = path.strip_prefix(folder).unwrap_or_default();
-    if name.is_empty() {
-        return list(request, old, txn);
-    }
-    match request.operation {
-        Operation::Read => {
-            let text = text(name, txn)?.ok_or(ApiError::NotFound)?;
-            let field = if old { "rules" } else { "policy" };
-            let data = Map::from_iter([
-                ("name".to_owned(), Value::from(name)),
-                (field.to_owned(), Value::from(text)),
-            ]);
-            Ok(if old { ResponseBody::data_and_top_level(data) } else { ResponseBody::data(data) })
-        }
-        Operation::Delete => {
-            delete(name, txn)?;
-            Ok(ResponseBody::NoContent)
-        }
-        _ => {
-            let mut warnings = write(name, &Fields(&request.data), txn)?;
-            let lowered = !request.path.sent().starts_with(path);
-            warnings.extend(lowered.then(|| format!("policy name was converted to lowercase: {name}")));
-            Ok(ResponseBody::NoContent.with_warnings(warnings))
-        }
-    }
+/// The fields of a request that writes an ACL policy.
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(default)]
+pub(crate) struct PolicyFields {
+    /// The policy in HCL or JSON. It may be encoded in base64.
+    policy: String,
+    /// Former name of policy.
+    rules: String,
 }
 
-fn list(request: &Request, old: bool, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+/// Whether a request is for `sys/policy`, whose responses have an older format.
+fn is_old(request: &Request) -> bool {
+    !request.path.as_str().starts_with("sys/policies/")
+}
+
+/// Returns the name of the policy in the path of a request.
+fn name_of(request: &Request) -> &str {
+    let folder = if is_old(request) { "sys/policy/" } else { "sys/policies/acl/" };
+    request.path.as_str().strip_prefix(folder).unwrap_or_default()
+}
+
+/// Responds with the text of an ACL policy.
+pub(crate) fn read(request: &Request, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+    let (name, old) = (name_of(request), is_old(request));
+    let text = text(name, txn)?.ok_or(ApiError::NotFound)?;
+    let field = if old { "rules" } else { "policy" };
+    let data =
+        Map::from_iter([("name".to_owned(), Value::from(name)), (field.to_owned(), Value::from(text))]);
+    Ok(if old { ResponseBody::data_and_top_level(data) } else { ResponseBody::data(data) })
+}
+
+/// Responds with the names of the ACL policies.
+pub(crate) fn list(request: &Request, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
     let mut names: Vec<String> = txn
         .list_page(MountId::VAULT, &["policy"], &request.page()?)?
         .into_iter()
@@ -103,15 +99,20 @@ fn list(request: &Request, old: bool, txn: &mut Transaction) -> Result<ResponseB
     names.sort_unstable();
     names.dedup();
     let mut data = Map::from_iter([("keys".to_owned(), Value::from(names.clone()))]);
-    if !old {
+    if !is_old(request) {
         return Ok(ResponseBody::data(data));
     }
     data.insert("policies".to_owned(), names.into());
     Ok(ResponseBody::data_and_top_level(data))
 }
 
-/// Stores a policy. Returns warnings for the client.
-fn write(name: &str, fields: &Fields<'_>, txn: &mut Transaction) -> Result<Vec<String>, ApiError> {
+/// Stores an ACL policy.
+pub(crate) fn write(
+    request: &Request,
+    fields: PolicyFields,
+    txn: &mut Transaction,
+) -> Result<ResponseBody, ApiError> {
+    let name = name_of(request);
     if matches!(name, ROOT | RESPONSE_WRAPPING | CONTROL_GROUP) {
         return Err(ApiError::invalid(format!("cannot update \"{name}\" policy")));
     }
@@ -120,23 +121,24 @@ fn write(name: &str, fields: &Fields<'_>, txn: &mut Transaction) -> Result<Vec<S
             "the name of a policy must have at most 512 bytes and no empty segments",
         ));
     }
-    let sent = match fields.text("policy")?.filter(|text| !text.is_empty()) {
-        Some(sent) => sent,
-        None => fields.text_or_empty("rules")?,
-    };
+    let sent = if fields.policy.is_empty() { fields.rules } else { fields.policy };
     if sent.is_empty() {
         return Err(ApiError::invalid("'policy' parameter not supplied or empty"));
     }
     let decoded = STANDARD.decode(&sent).ok().and_then(|bytes| String::from_utf8(bytes).ok());
     let text = decoded.unwrap_or(sent);
     let read = Policy::parse(name, &text).and_then(|policy| policy.check_new().map(|()| policy.warnings()));
-    let warnings = read.map_err(|error| ApiError::invalid(error.to_string()))?;
+    let mut warnings = read.map_err(|error| ApiError::invalid(error.to_string()))?;
     txn.store(&["policy", name], &PolicyText(text))?;
     touch_epoch(txn)?;
-    Ok(warnings)
+    let lowered = !request.path.sent().starts_with(request.path.as_str());
+    warnings.extend(lowered.then(|| format!("policy name was converted to lowercase: {name}")));
+    Ok(ResponseBody::NoContent.with_warnings(warnings))
 }
 
-fn delete(name: &str, txn: &mut Transaction) -> Result<(), ApiError> {
+/// Deletes an ACL policy.
+pub(crate) fn delete(request: &Request, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+    let name = name_of(request);
     match name {
         ROOT | RESPONSE_WRAPPING => {
             return Err(ApiError::invalid(format!("cannot delete \"{name}\" policy")));
@@ -148,7 +150,7 @@ fn delete(name: &str, txn: &mut Transaction) -> Result<(), ApiError> {
         txn.delete(MountId::VAULT, &["policy", name])?;
         touch_epoch(txn)?;
     }
-    Ok(())
+    Ok(ResponseBody::NoContent)
 }
 
 /// Gives the policy epoch a new version, which invalidates the caches of all nodes.

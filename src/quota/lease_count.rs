@@ -11,22 +11,18 @@ use bincode::{Decode, Encode};
 use keystead_limits::LogRateLimiter;
 use keystead_storage::{RecordKey, Version};
 use parking_lot::Mutex;
+use schemars::JsonSchema;
+use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::{
     MAX_QUOTAS,
     rate_limit::{duplicate_scope, too_many_quotas},
-    scope::{Scope, most_specific},
+    scope::{Scope, ScopeFields, most_specific},
 };
 use crate::{
     barrier::MountId,
-    logical::{
-        error::ApiError,
-        fields::Fields,
-        record::record,
-        request::{Operation, Request},
-        response::ResponseBody,
-    },
+    logical::{error::ApiError, record::record, response::ResponseBody},
     secret::random_array,
     state::{
         mounts::MountTable,
@@ -206,63 +202,78 @@ pub fn counted_path(quota: QuotaId, hash: &TokenHash) -> Vec<String> {
     vec![COUNTED.to_owned(), hex::encode(quota), hex::encode(hash)]
 }
 
-/// Handles requests to `sys/quotas/lease-count`. `path` is the canonical form of the field `path`.
-pub(crate) fn handle_lease_count(
+/// The fields of a lease count quota, besides its scope.
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(default)]
+pub(crate) struct LeaseCountFields {
+    /// Maximum number of leases.
+    max_leases: u64,
+}
+
+/// Returns all lease count quotas, and the position of the one with this name.
+fn find(name: &str, txn: &mut Transaction) -> Result<(LeaseQuotas, Option<usize>), ApiError> {
+    let stored = LeaseQuotas::load(txn)?;
+    let none = || LeaseQuotas { quotas: Vec::new(), generation: txn.generation(), up_to_date: true };
+    let all = stored.unwrap_or_else(none);
+    let found = all.quotas.iter().position(|quota| quota.name == name);
+    Ok((all, found))
+}
+
+/// Responds with the names of the lease count quotas.
+pub(crate) fn list(txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+    let quotas = LeaseQuotas::load(txn)?.into_iter().flat_map(|all| all.quotas);
+    ResponseBody::keys(quotas.map(|quota| quota.name).collect())
+}
+
+/// Responds with a lease count quota and its count.
+pub(crate) fn read(name: &str, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+    let (all, found) = find(name, txn)?;
+    quota_response(&all.quotas[found.ok_or(ApiError::NotFound)?], all.up_to_date, txn)
+}
+
+/// Deletes a lease count quota.
+pub(crate) fn delete(name: &str, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+    if let (mut all, Some(at)) = find(name, txn)? {
+        all.quotas.remove(at);
+        all.up_to_date = false;
+        all.store(txn)?;
+    }
+    Ok(ResponseBody::NoContent)
+}
+
+/// Creates or changes a lease count quota.
+pub(crate) fn write(
     name: &str,
-    path: &str,
-    request: &Request,
+    LeaseCountFields { max_leases }: LeaseCountFields,
+    scope: &ScopeFields,
     mounts: &MountTable,
     txn: &mut Transaction,
 ) -> Result<ResponseBody, ApiError> {
-    let stored = LeaseQuotas::load(txn)?;
-    let none = || LeaseQuotas { quotas: Vec::new(), generation: txn.generation(), up_to_date: true };
-    let mut all = stored.unwrap_or_else(none);
-    let found = all.quotas.iter().position(|quota| quota.name == name);
-    match request.operation {
-        Operation::List => ResponseBody::keys(all.quotas.into_iter().map(|quota| quota.name).collect()),
-        Operation::Read => quota_response(&all.quotas[found.ok_or(ApiError::NotFound)?], all.up_to_date, txn),
-        Operation::Delete => {
-            if let Some(at) = found {
-                all.quotas.remove(at);
+    let (mut all, found) = find(name, txn)?;
+    if max_leases == 0 {
+        return Err(ApiError::invalid("'max_leases' is invalid: it must be positive"));
+    }
+    let scope = Scope::parse(scope, mounts)?;
+    if let Some(other) = all.quotas.iter().find(|other| other.name != name && other.scope == scope) {
+        return Err(duplicate_scope(&other.name));
+    }
+    match found {
+        Some(at) => {
+            let quota = &mut all.quotas[at];
+            if quota.scope != scope {
                 all.up_to_date = false;
-                all.store(txn)?;
             }
-            Ok(ResponseBody::NoContent)
+            (quota.scope, quota.max_leases) = (scope, max_leases);
         }
-        _ => {
-            let fields = Fields(&request.data);
-            let max_leases = fields.count("max_leases")?;
-            if max_leases == 0 {
-                return Err(ApiError::invalid("'max_leases' is invalid: it must be positive"));
-            }
-            let scope = Scope::parse(path, &fields, mounts)?;
-            if let Some(other) = all.quotas.iter().find(|other| other.name != name && other.scope == scope) {
-                return Err(duplicate_scope(&other.name));
-            }
-            match found {
-                Some(at) => {
-                    let quota = &mut all.quotas[at];
-                    if quota.scope != scope {
-                        all.up_to_date = false;
-                    }
-                    (quota.scope, quota.max_leases) = (scope, max_leases);
-                }
-                None if all.quotas.len() == MAX_QUOTAS => return Err(too_many_quotas()),
-                None => {
-                    all.quotas.push(LeaseQuota {
-                        id: new_quota_id(),
-                        name: name.to_owned(),
-                        scope,
-                        max_leases,
-                    });
-                    all.up_to_date = false;
-                }
-            }
-            all.quotas.sort_by(|a, b| a.name.cmp(&b.name));
-            all.store(txn)?;
-            Ok(ResponseBody::NoContent)
+        None if all.quotas.len() == MAX_QUOTAS => return Err(too_many_quotas()),
+        None => {
+            all.quotas.push(LeaseQuota { id: new_quota_id(), name: name.to_owned(), scope, max_leases });
+            all.up_to_date = false;
         }
     }
+    all.quotas.sort_by(|a, b| a.name.cmp(&b.name));
+    all.store(txn)?;
+    Ok(ResponseBody::NoContent)
 }
 
 fn quota_response(quota: &LeaseQuota, up_to_date: bool, txn: &Transaction) -> Result<ResponseBody, ApiError> {

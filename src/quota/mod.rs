@@ -18,6 +18,7 @@ mod tests;
 pub use lease_count::LeaseCounter;
 pub(crate) use rate_limit::{RATE_LIMITS_PATH, RateLimiter};
 pub(crate) use recount::Recount;
+pub(crate) use scope::ScopeFields;
 
 use crate::{logical::error::ApiError, state::transaction::Transaction};
 

@@ -5,18 +5,20 @@ use std::time::Instant;
 
 use bincode::{Decode, Encode};
 use keystead_limits::LogRateLimiter;
+use schemars::JsonSchema;
+use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
 use super::{
     MAX_QUOTAS,
     buckets::{Buckets, Limits},
-    scope::{Scope, most_specific},
+    scope::{Scope, ScopeFields, most_specific},
 };
 use crate::{
     logical::{
         client_address::ip,
         error::ApiError,
-        fields::Fields,
+        fields::{Seconds, parse_value},
         record::record,
         request::{Operation, Request},
         response::ResponseBody,
@@ -225,67 +227,104 @@ pub fn rate_limit_error(request: &Request, retry_after_s: u64) -> ApiError {
     }
 }
 
-/// Handles requests to `sys/quotas/rate-limit`. `path` is the canonical form of the field `path`.
-pub(crate) fn handle_rate_limit(
+/// The fields of a rate limit quota, besides its scope.
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(default)]
+pub(crate) struct RateLimitFields {
+    /// Number of requests that a client may send in an interval.
+    rate: f64,
+    /// Length of an interval. The default is one second.
+    interval: Seconds,
+    /// Time for which a client is refused after it has exceeded the rate.
+    block_interval: Seconds,
+    /// How requests are grouped. Only "ip" is supported.
+    group_by: String,
+    #[schemars(skip)]
+    secondary_rate: Option<Value>,
+}
+
+/// The fields of `sys/quotas/config`.
+#[derive(Deserialize, JsonSchema)]
+pub(crate) struct ConfigFields {
+    /// Whether audit devices record requests that exceed a rate limit.
+    enable_rate_limit_audit_logging: Option<bool>,
+    /// Whether responses have headers about the rate limit.
+    enable_rate_limit_response_headers: Option<bool>,
+    /// Paths without a rate limit.
+    rate_limit_exempt_paths: Option<Vec<String>>,
+    /// More paths without a rate limit. There are no namespaces, so all paths are absolute.
+    absolute_rate_limit_exempt_paths: Option<Vec<String>>,
+}
+
+/// The names of the fields with exempt paths.
+const EXEMPT_FIELDS: [&str; 2] = ["rate_limit_exempt_paths", "absolute_rate_limit_exempt_paths"];
+
+/// Responds with the names of the rate limit quotas.
+pub(crate) fn list(txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+    ResponseBody::keys(RateLimits::load(txn)?.quotas.into_iter().map(|quota| quota.name).collect())
+}
+
+/// Responds with a rate limit quota.
+pub(crate) fn read(name: &str, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+    let limits = RateLimits::load(txn)?;
+    match limits.quotas.iter().find(|quota| quota.name == name).ok_or(ApiError::NotFound)?.to_json() {
+        Value::Object(body) => Ok(ResponseBody::data(body)),
+        _ => Err(ApiError::internal("showing a quota", &"not an object")),
+    }
+}
+
+/// Deletes a rate limit quota.
+pub(crate) fn delete(name: &str, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+    let mut limits = RateLimits::load(txn)?;
+    if let Some(at) = limits.quotas.iter().position(|quota| quota.name == name) {
+        limits.quotas.remove(at);
+        limits.store(txn)?;
+    }
+    Ok(ResponseBody::NoContent)
+}
+
+/// Creates or replaces a rate limit quota.
+pub(crate) fn write(
     name: &str,
-    path: &str,
-    request: &Request,
+    fields: RateLimitFields,
+    scope: &ScopeFields,
     mounts: &MountTable,
     txn: &mut Transaction,
 ) -> Result<ResponseBody, ApiError> {
     let mut limits = RateLimits::load(txn)?;
     let found = limits.quotas.iter().position(|quota| quota.name == name);
-    match request.operation {
-        Operation::List => ResponseBody::keys(limits.quotas.into_iter().map(|quota| quota.name).collect()),
-        Operation::Read => match limits.quotas[found.ok_or(ApiError::NotFound)?].to_json() {
-            Value::Object(body) => Ok(ResponseBody::data(body)),
-            _ => Err(ApiError::internal("showing a quota", &"not an object")),
-        },
-        Operation::Delete => {
-            if let Some(at) = found {
-                limits.quotas.remove(at);
-                limits.store(txn)?;
-            }
-            Ok(ResponseBody::NoContent)
-        }
-        _ => {
-            let fields = Fields(&request.data);
-            let quota = parse_quota(name, path, &fields, mounts)?;
-            if let Some(other) =
-                limits.quotas.iter().find(|other| other.name != name && other.scope == quota.scope)
-            {
-                return Err(duplicate_scope(&other.name));
-            }
-            match found {
-                Some(at) => limits.quotas[at] = quota,
-                None if limits.quotas.len() == MAX_QUOTAS => return Err(too_many_quotas()),
-                None => limits.quotas.push(quota),
-            }
-            limits.quotas.sort_by(|a, b| a.name.cmp(&b.name));
-            limits.store(txn)?;
-            Ok(ResponseBody::NoContent)
-        }
+    let quota = parse_quota(name, fields, scope, mounts)?;
+    if let Some(other) = limits.quotas.iter().find(|other| other.name != name && other.scope == quota.scope) {
+        return Err(duplicate_scope(&other.name));
     }
+    match found {
+        Some(at) => limits.quotas[at] = quota,
+        None if limits.quotas.len() == MAX_QUOTAS => return Err(too_many_quotas()),
+        None => limits.quotas.push(quota),
+    }
+    limits.quotas.sort_by(|a, b| a.name.cmp(&b.name));
+    limits.store(txn)?;
+    Ok(ResponseBody::NoContent)
 }
 
 fn parse_quota(
     name: &str,
-    path: &str,
-    fields: &Fields<'_>,
+    fields: RateLimitFields,
+    scope: &ScopeFields,
     mounts: &MountTable,
 ) -> Result<RateLimit, ApiError> {
-    let rate = fields.number("rate")?.filter(|rate| rate.is_finite() && *rate > 0.0);
+    let rate = Some(fields.rate).filter(|rate| rate.is_finite() && *rate > 0.0);
     let rate = rate.ok_or_else(|| ApiError::invalid("'rate' is invalid"))?;
-    let seconds = |name: &str| {
-        let sent = u64::try_from(fields.duration_s(name)?.unwrap_or(0)).ok();
+    let seconds = |name: &str, sent: Seconds| {
+        let sent = u64::try_from(sent.0).ok();
         let sent = sent.filter(|seconds| *seconds <= MAX_INTERVAL_S);
         sent.ok_or_else(|| ApiError::invalid(format!("'{name}' is invalid: it must be at most a year")))
     };
-    if fields.text("group_by")?.is_some_and(|by| !matches!(by.as_str(), "" | "ip")) {
+    if !matches!(fields.group_by.as_str(), "" | "ip") {
         return Err(ApiError::invalid("'group_by' is invalid: only \"ip\" is supported"));
     }
-    if fields.value("secondary_rate").is_some_and(|rate| rate != "")
-        && fields.number("secondary_rate")?.is_some_and(|rate| rate > 0.0)
+    if let Some(rate) = fields.secondary_rate.filter(|rate| rate != "")
+        && parse_value::<f64>("secondary_rate", &rate)? > 0.0
     {
         return Err(ApiError::invalid(
             "'secondary_rate' is not supported: requests are grouped by \"ip\" only",
@@ -293,10 +332,10 @@ fn parse_quota(
     }
     Ok(RateLimit {
         name: name.to_owned(),
-        scope: Scope::parse(path, fields, mounts)?,
+        scope: Scope::parse(scope, mounts)?,
         rate,
-        interval_s: seconds("interval")?.max(1),
-        block_interval_s: seconds("block_interval")?,
+        interval_s: seconds("interval", fields.interval)?.max(1),
+        block_interval_s: seconds("block_interval", fields.block_interval)?,
     })
 }
 
@@ -310,26 +349,29 @@ pub(crate) fn too_many_quotas() -> ApiError {
     ApiError::invalid(format!("cannot create more than {MAX_QUOTAS} quotas of a type"))
 }
 
-/// Handles requests to `sys/quotas/config`.
+/// Responds with the settings of all rate limit quotas.
+pub(crate) fn read_config(txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+    let limits = RateLimits::load(txn)?;
+    let [relative, absolute] = limits.exempt;
+    Ok(ResponseBody::data(Map::from_iter([
+        (EXEMPT_FIELDS[1].to_owned(), (!absolute.is_empty()).then_some(absolute).into()),
+        ("enable_rate_limit_audit_logging".to_owned(), limits.audit.into()),
+        ("enable_rate_limit_response_headers".to_owned(), limits.headers.into()),
+        (EXEMPT_FIELDS[0].to_owned(), relative.into()),
+    ])))
+}
+
+/// Changes the settings of all rate limit quotas.
+///
 /// Fields that the request does not have keep their values. Otherwise, a request that only enables
 /// audit logging would remove the exemption for unsealing.
-pub(crate) fn handle_config(request: &Request, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+pub(crate) fn write_config(fields: ConfigFields, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
     let mut limits = RateLimits::load(txn)?;
-    const PATHS: [&str; 2] = ["rate_limit_exempt_paths", "absolute_rate_limit_exempt_paths"];
-    if request.operation == Operation::Read {
-        let [relative, absolute] = limits.exempt;
-        return Ok(ResponseBody::data(Map::from_iter([
-            (PATHS[1].to_owned(), (!absolute.is_empty()).then_some(absolute).into()),
-            ("enable_rate_limit_audit_logging".to_owned(), limits.audit.into()),
-            ("enable_rate_limit_response_headers".to_owned(), limits.headers.into()),
-            (PATHS[0].to_owned(), relative.into()),
-        ])));
-    }
-    let fields = Fields(&request.data);
-    limits.audit = fields.flag("enable_rate_limit_audit_logging")?.unwrap_or(limits.audit);
-    limits.headers = fields.flag("enable_rate_limit_response_headers")?.unwrap_or(limits.headers);
-    for (name, exempt) in PATHS.into_iter().zip(&mut limits.exempt) {
-        let Some(paths) = fields.texts(name)? else { continue };
+    limits.audit = fields.enable_rate_limit_audit_logging.unwrap_or(limits.audit);
+    limits.headers = fields.enable_rate_limit_response_headers.unwrap_or(limits.headers);
+    let sent = [fields.rate_limit_exempt_paths, fields.absolute_rate_limit_exempt_paths];
+    for ((name, paths), exempt) in EXEMPT_FIELDS.into_iter().zip(sent).zip(&mut limits.exempt) {
+        let Some(paths) = paths else { continue };
         if paths.len() > MAX_EXEMPT || paths.iter().any(|path| path.len() > 4_096) {
             return Err(ApiError::invalid(format!(
                 "{name} can have at most {MAX_EXEMPT} paths of 4096 bytes"

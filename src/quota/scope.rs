@@ -1,11 +1,10 @@
 //! The requests that a quota applies to.
 
 use bincode::{Decode, Encode};
+use schemars::JsonSchema;
+use serde::Deserialize;
 
-use crate::{
-    logical::{error::ApiError, fields::Fields},
-    state::mounts::MountTable,
-};
+use crate::{logical::error::ApiError, state::mounts::MountTable};
 
 /// The requests that a quota applies to.
 /// These are all requests, those to a mount, those to paths in a mount, or logins with a role.
@@ -18,6 +17,18 @@ pub struct Scope {
     below: String,
     /// The role of logins. Empty for all requests.
     role: String,
+}
+
+/// The fields that say which requests a quota applies to.
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct ScopeFields {
+    /// Path of a mount, or a path in a mount that may end with "*". Empty for all requests.
+    pub path: String,
+    /// Role of an auth method. The quota then applies only to logins with this role.
+    role: String,
+    /// Must not be true for a quota with a path.
+    inheritable: bool,
 }
 
 /// How specific the scope of a quota is for a request. The most specific quota applies.
@@ -36,20 +47,21 @@ pub enum Specificity {
 }
 
 impl Scope {
-    /// Parses the fields of a quota request. `path` is the canonical form of the field `path`.
+    /// Parses the fields of a quota request. The caller has made their `path` canonical.
     ///
     /// # Errors
     /// [`ApiError::Invalid`] if there is no mount at the path, or if it has no roles.
-    pub fn parse(path: &str, fields: &Fields<'_>, mounts: &MountTable) -> Result<Self, ApiError> {
+    pub fn parse(fields: &ScopeFields, mounts: &MountTable) -> Result<Self, ApiError> {
+        let path = fields.path.as_str();
         // Auth methods store role names in lower case.
-        let role = fields.text_or_empty("role")?.to_lowercase();
+        let role = fields.role.to_lowercase();
         if path.is_empty() {
             if !role.is_empty() {
                 return Err(ApiError::invalid("'role' needs the 'path' of an auth method"));
             }
             return Ok(Self { mount: String::new(), below: String::new(), role });
         }
-        if fields.flag("inheritable")? == Some(true) {
+        if fields.inheritable {
             return Err(ApiError::invalid(
                 "'inheritable' is only for quotas on a namespace: omit it, or omit 'path'",
             ));
@@ -132,17 +144,17 @@ mod tests {
     use super::*;
     use crate::{
         core::pipeline::canonical::canonical_path,
-        logical::{request::Operation, response::text_to_map},
+        logical::{fields::parse, request::Operation, response::text_to_map},
         state::mounts::MountEntry,
     };
 
     fn scope(data: &str) -> Result<Scope, String> {
         let mut mounts = MountTable::initial(true);
         mounts.enable(MountEntry::new("auth/approle/", "approle", "approle", "")).unwrap();
-        let data = text_to_map(data).unwrap();
-        let path = Fields(&data).text_or_empty("path").unwrap();
-        let path = canonical_path(path.trim_start_matches('/'), Operation::Update, Some(&mounts));
-        Scope::parse(&path, &Fields(&data), &mounts).map_err(|error| error.to_string())
+        let mut fields: ScopeFields = parse(&text_to_map(data).unwrap()).unwrap();
+        let path = canonical_path(fields.path.trim_start_matches('/'), Operation::Update, Some(&mounts));
+        fields.path = path.into_owned();
+        Scope::parse(&fields, &mounts).map_err(|error| error.to_string())
     }
 
     #[test]

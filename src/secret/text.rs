@@ -16,7 +16,7 @@ use super::bytes::{SecretBytes, wipe};
 /// A secret string. It is zeroized on drop, and compared in constant time.
 ///
 /// The memory is not locked, because the text also passes through unlocked buffers of HTTP and TLS.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub struct SecretString(String);
 
 impl Drop for SecretString {

@@ -1,6 +1,7 @@
 //! Checks a request to create a token (`auth/token/create`) against the rights of its sender.
 
-use std::collections::BTreeMap;
+use schemars::JsonSchema;
+use serde::Deserialize;
 
 use super::{
     TokenHash, TokenRecord, TokenRequest, TokenType,
@@ -8,26 +9,46 @@ use super::{
     roles::{TokenRole, check_cidrs},
 };
 use crate::{
-    logical::{error::ApiError, fields::Fields},
+    logical::{
+        error::ApiError,
+        fields::{Pairs, Seconds},
+    },
     secret::SecretString,
     state::mounts::LeaseLimits,
 };
 
 /// The fields of a request to create a token.
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(default)]
 pub(crate) struct CreateRequest {
-    /// The token itself, if the client wants to choose it.
-    pub id: Option<String>,
+    /// The token itself, if the client wants to choose it. It needs sudo.
+    pub id: SecretString,
+    /// Policies of the token. The default is those of the parent.
     policies: Vec<String>,
-    meta: BTreeMap<String, String>,
+    /// Metadata, which audit entries show.
+    pub meta: Option<Pairs>,
+    /// If true, the token is an orphan. It needs sudo.
     no_parent: bool,
+    /// If true, the token does not get the policy "default".
     no_default_policy: bool,
-    renewable: bool,
-    ttl_s: u64,
-    explicit_max_ttl_s: u64,
-    period_s: u64,
-    num_uses: u64,
+    /// Whether the token can be renewed. The default is true.
+    renewable: Option<bool>,
+    /// Initial lifetime of the token.
+    ttl: Seconds,
+    /// Former name of ttl.
+    lease: Seconds,
+    /// Longest lifetime of the token, also of a periodic one.
+    explicit_max_ttl: Seconds,
+    /// If set, the token is periodic: each renewal gives it this lifetime. It needs sudo.
+    period: Seconds,
+    /// Number of requests that the token can be used for. 0 is no limit.
+    num_uses: i64,
+    /// Name of the token in audit entries.
     display_name: String,
-    token_type: Option<TokenType>,
+    /// Type of the token: service or batch.
+    r#type: String,
+    /// Not supported. It must be empty.
+    entity_alias: String,
 }
 
 /// The sender of a request to create a token: its own token, its rights, and the role that it uses.
@@ -47,48 +68,24 @@ pub(crate) struct Creator<'a> {
 }
 
 impl CreateRequest {
-    /// Parses the fields of a request that creates a token.
-    pub fn parse(fields: &Fields<'_>) -> Result<Self, ApiError> {
-        let duration_s = |name: &str| {
-            let seconds = fields.duration_s(name)?.unwrap_or(0);
-            u64::try_from(seconds).map_err(|_| ApiError::invalid(format!("{name} must be positive")))
-        };
-        let ttl_s = match duration_s("ttl")? {
-            0 => duration_s("lease")?,
-            ttl_s => ttl_s,
-        };
-        let token_type = match fields.text_or_empty("type")?.as_str() {
-            "" => None,
-            "service" => Some(TokenType::Service),
-            "batch" => Some(TokenType::Batch),
-            _ => return Err(ApiError::invalid("invalid 'token_type' value")),
-        };
-        let uses = fields.integer("num_uses")?.unwrap_or(0);
-        let num_uses =
-            u64::try_from(uses).map_err(|_| ApiError::invalid("number of uses cannot be negative"))?;
-        if fields.text("entity_alias")?.is_some_and(|alias| !alias.is_empty()) {
-            return Err(ApiError::invalid("entity aliases are not supported"));
-        }
-        Ok(Self {
-            id: fields.text("id")?.filter(|id| !id.is_empty()),
-            policies: fields.texts("policies")?.unwrap_or_default(),
-            meta: fields.pairs("meta")?.unwrap_or_default(),
-            no_parent: fields.flag("no_parent")?.unwrap_or(false),
-            no_default_policy: fields.flag("no_default_policy")?.unwrap_or(false),
-            renewable: fields.flag("renewable")?.unwrap_or(true),
-            ttl_s,
-            explicit_max_ttl_s: duration_s("explicit_max_ttl")?,
-            period_s: duration_s("period")?,
-            num_uses,
-            display_name: fields.text_or_empty("display_name")?,
-            token_type,
-        })
-    }
-
     /// Checks whether the sender may create this token. Returns the properties of the new token.
     pub fn authorize(&self, creator: &Creator<'_>) -> Result<TokenRequest, ApiError> {
+        let positive = |name: &str, sent: Seconds| {
+            u64::try_from(sent.0).map_err(|_| ApiError::invalid(format!("{name} must be positive")))
+        };
+        let ttl_s = match positive("ttl", self.ttl)? {
+            0 => positive("lease", self.lease)?,
+            ttl_s => ttl_s,
+        };
         let role = creator.role.map(|(_, role)| role);
-        let token_type = self.token_type(role);
+        let token_type = self.token_type(role)?;
+        let num_uses = u64::try_from(self.num_uses)
+            .map_err(|_| ApiError::invalid("number of uses cannot be negative"))?;
+        if !self.entity_alias.is_empty() {
+            return Err(ApiError::invalid("entity aliases are not supported"));
+        }
+        let explicit_max_ttl_s = positive("explicit_max_ttl", self.explicit_max_ttl)?;
+        let period_s = positive("period", self.period)?;
         let mut request = TokenRequest::new(&self.path(creator), creator.limits);
         request.token_type = token_type;
         request.allow_root = true;
@@ -99,7 +96,8 @@ impl CreateRequest {
             let why = "root tokens may not be created without parent token being root";
             return Err(ApiError::invalid(why));
         }
-        if let Some(id) = &self.id {
+        if !self.id.is_empty() {
+            let id = self.id.expose();
             if !creator.sudo {
                 return Err(ApiError::invalid("root or sudo privileges required to specify token id"));
             }
@@ -110,7 +108,7 @@ impl CreateRequest {
             if id.contains('.') {
                 return Err(ApiError::invalid("custom token ID cannot have a '.' in the value"));
             }
-            request.id = Some(SecretString::new(id.clone()));
+            request.id = Some(self.id.clone());
         }
         let orphan = match role {
             Some(role) => role.orphan,
@@ -122,7 +120,7 @@ impl CreateRequest {
             }
         };
         request.parent = (!orphan).then_some(creator.parent_hash);
-        if self.period_s > 0 && !creator.sudo {
+        if period_s > 0 && !creator.sudo {
             return Err(ApiError::invalid("root or sudo privileges required to create periodic token"));
         }
         let lower = |asked: u64, of_role: u64| match (asked, of_role) {
@@ -130,19 +128,19 @@ impl CreateRequest {
             (asked, 0) => asked,
             (asked, of_role) => asked.min(of_role),
         };
-        request.period_s = lower(self.period_s, role.map_or(0, |role| role.period_s));
+        request.period_s = lower(period_s, role.map_or(0, |role| role.period_s));
         request.explicit_max_ttl_s =
-            lower(self.explicit_max_ttl_s, role.map_or(0, |role| role.explicit_max_ttl_s));
-        request.num_uses = lower(self.num_uses, role.map_or(0, |role| role.num_uses));
-        request.ttl_s = self.ttl_s;
-        request.renewable = self.renewable && role.is_none_or(|role| !role.not_renewable);
+            lower(explicit_max_ttl_s, role.map_or(0, |role| role.explicit_max_ttl_s));
+        request.num_uses = lower(num_uses, role.map_or(0, |role| role.num_uses));
+        request.ttl_s = ttl_s;
+        request.renewable = self.renewable.unwrap_or(true) && role.is_none_or(|role| !role.not_renewable);
         request.bound_cidrs = match role {
             Some(role) if !role.bound_cidrs.is_empty() => role.bound_cidrs.clone(),
             _ => creator.parent.bound_cidrs.clone(),
         };
         check_cidrs(&request.bound_cidrs)?;
         request.display_name = display_name(&self.display_name);
-        request.meta.clone_from(&self.meta);
+        request.meta = self.meta.clone().unwrap_or_default().0;
         request.role = creator.role.map(|(name, _)| name.to_owned()).unwrap_or_default();
         if !orphan {
             request.entity_id.clone_from(&creator.parent.entity_id);
@@ -162,12 +160,18 @@ impl CreateRequest {
     /// The type of the new token.
     /// A type in the role takes precedence, except for `default-*`, which applies only if the
     /// request has no type.
-    fn token_type(&self, role: Option<&TokenRole>) -> TokenType {
-        match (role.map_or("", |role| role.token_type.as_str()), self.token_type) {
+    fn token_type(&self, role: Option<&TokenRole>) -> Result<TokenType, ApiError> {
+        let asked = match self.r#type.as_str() {
+            "" => None,
+            "service" => Some(TokenType::Service),
+            "batch" => Some(TokenType::Batch),
+            _ => return Err(ApiError::invalid("invalid 'token_type' value")),
+        };
+        Ok(match (role.map_or("", |role| role.token_type.as_str()), asked) {
             ("service", _) => TokenType::Service,
             ("batch", _) | ("default-batch", None) => TokenType::Batch,
             (_, asked) => asked.unwrap_or(TokenType::Service),
-        }
+        })
     }
 
     fn path(&self, creator: &Creator<'_>) -> String {
@@ -222,7 +226,7 @@ impl CreateRequest {
 
     fn check_batch(&self, request: &TokenRequest, root: bool) -> Result<(), ApiError> {
         // The maximum of a role limits the lifetime of the token.
-        if self.explicit_max_ttl_s > 0 {
+        if self.explicit_max_ttl.0 > 0 {
             return Err(ApiError::invalid("batch tokens cannot have \"explicit_max_ttl\" set"));
         }
         if root {

@@ -33,7 +33,7 @@ pub use issue::{NewToken, TokenRequest, issue, normalize_policies};
 pub(crate) use issue::{describe_token, records, renewed_ttl, store_renewed};
 pub(crate) use revoke::CUBBYHOLE;
 pub(crate) use revoke::{consume_use, delete_revoked, revoke, revoke_orphan, revoked_with_data};
-pub(crate) use roles::{ROLES, TokenRole};
+pub(crate) use roles::{ROLES, RoleFields, TokenRole};
 pub use unsealed::Unsealed;
 
 use std::collections::BTreeMap;

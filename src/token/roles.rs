@@ -1,6 +1,8 @@
 //! Token roles (`auth/token/roles`), which restrict the tokens that can be created with them.
 
 use bincode::{Decode, Encode};
+use schemars::JsonSchema;
+use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
 use super::{
@@ -10,8 +12,7 @@ use super::{
 use crate::{
     config::IpRange,
     logical::{
-        client_address::without_host_masks, error::ApiError, fields::Fields, glob::glob_matches,
-        record::record,
+        client_address::without_host_masks, error::ApiError, fields::Ttl, glob::glob_matches, record::record,
     },
     state::transaction::Transaction,
 };
@@ -42,6 +43,45 @@ pub struct TokenRole {
 }
 record!(TokenRole, TOKEN_ROLE);
 
+/// The fields of a request that writes a token role.
+#[derive(Deserialize, JsonSchema)]
+pub(crate) struct RoleFields {
+    /// Policies that tokens may have.
+    allowed_policies: Option<Vec<String>>,
+    /// Patterns of policies that tokens may have.
+    allowed_policies_glob: Option<Vec<String>>,
+    /// Policies that tokens must not have.
+    disallowed_policies: Option<Vec<String>>,
+    /// Patterns of policies that tokens must not have.
+    disallowed_policies_glob: Option<Vec<String>>,
+    /// Stored and shown, without an effect.
+    allowed_entity_aliases: Option<Vec<String>>,
+    /// If true, tokens have no parent.
+    orphan: Option<bool>,
+    /// Whether tokens can be renewed.
+    renewable: Option<bool>,
+    /// End of the path of tokens, by which they can be revoked together.
+    path_suffix: Option<String>,
+    /// Type of the tokens: service, batch, default-service or default-batch.
+    token_type: Option<String>,
+    /// If true, tokens do not get the policy "default".
+    token_no_default_policy: Option<bool>,
+    /// Number of requests that a token can be used for. 0 is no limit.
+    token_num_uses: Option<u64>,
+    /// If set, tokens are periodic: each renewal gives them this lifetime.
+    token_period: Option<Ttl>,
+    /// Longest lifetime of a token, also of a periodic one.
+    token_explicit_max_ttl: Option<Ttl>,
+    /// Addresses and ranges from which tokens can be used.
+    token_bound_cidrs: Option<Vec<String>>,
+    /// Former name of token_period.
+    period: Option<Ttl>,
+    /// Former name of token_explicit_max_ttl.
+    explicit_max_ttl: Option<Ttl>,
+    /// Former name of token_bound_cidrs.
+    bound_cidrs: Option<Vec<String>>,
+}
+
 const ENTITY_ALIASES: &str = "allowed_entity_aliases";
 /// The valid values of `token_type`.
 const TYPES: [&str; 4] = ["default-service", "default-batch", "service", "batch"];
@@ -68,25 +108,35 @@ impl TokenRole {
         txn.load(&["token-role", name])
     }
 
-    /// Creates or updates the token role with this name. Fields missing in `data` stay the same.
+    /// Creates or updates the token role with this name. Missing fields stay the same.
     ///
     /// Returns warnings for the client.
-    pub fn change(
+    pub(crate) fn change(
         name: &str,
-        data: &Map<String, Value>,
+        fields: RoleFields,
         txn: &mut Transaction,
     ) -> Result<Vec<String>, ApiError> {
-        let fields = Fields(data);
         let mut role = Self::load(name, txn)?.unwrap_or_default();
-        role.change_lists(&fields)?;
-        let warnings = role.change_renamed_fields(&fields)?;
-        if let Some(orphan) = fields.flag("orphan")? {
-            role.orphan = orphan;
+        role.change_lists(&fields);
+        let mut warnings = Vec::new();
+        let period = role.either("period", fields.token_period, fields.period, &mut warnings);
+        role.period_s = period.map_or(role.period_s, |period| period.0);
+        if let Some(ranges) =
+            role.either("bound_cidrs", fields.token_bound_cidrs, fields.bound_cidrs, &mut warnings)
+        {
+            check_cidrs(&ranges)?;
+            role.bound_cidrs = without_host_masks(&ranges);
         }
-        if let Some(renewable) = fields.flag("renewable")? {
-            role.not_renewable = !renewable;
-        }
-        if let Some(suffix) = fields.text("path_suffix")? {
+        let max_ttl = role.either(
+            "explicit_max_ttl",
+            fields.token_explicit_max_ttl,
+            fields.explicit_max_ttl,
+            &mut warnings,
+        );
+        role.explicit_max_ttl_s = max_ttl.map_or(role.explicit_max_ttl_s, |ttl| ttl.0);
+        role.orphan = fields.orphan.unwrap_or(role.orphan);
+        role.not_renewable = fields.renewable.map_or(role.not_renewable, |renewable| !renewable);
+        if let Some(suffix) = fields.path_suffix {
             let is_word = |c: char| c.is_ascii_alphanumeric() || c == '_';
             let is_valid = suffix.len() > 2
                 && suffix.starts_with(is_word)
@@ -101,18 +151,14 @@ impl TokenRole {
         }
         role.used_names.sort_unstable();
         role.used_names.dedup();
-        if let Some(kind) = fields.text("token_type")?.filter(|kind| !kind.is_empty()) {
+        if let Some(kind) = fields.token_type.filter(|kind| !kind.is_empty()) {
             if !TYPES.contains(&kind.as_str()) {
                 return Err(ApiError::invalid("invalid 'token_type' value"));
             }
             role.token_type = kind;
         }
-        if let Some(without) = fields.flag("token_no_default_policy")? {
-            role.no_default_policy = without;
-        }
-        if fields.value("token_num_uses").is_some() {
-            role.num_uses = fields.count("token_num_uses")?;
-        }
+        role.no_default_policy = fields.token_no_default_policy.unwrap_or(role.no_default_policy);
+        role.num_uses = fields.token_num_uses.unwrap_or(role.num_uses);
         if role.token_type == "batch" && (role.period_s > 0 || role.num_uses > 0) {
             return Err(ApiError::invalid(
                 "'token_type' cannot be 'batch' when the role sets a period or uses",
@@ -122,63 +168,51 @@ impl TokenRole {
         Ok(warnings)
     }
 
-    fn change_lists(&mut self, fields: &Fields<'_>) -> Result<(), ApiError> {
-        for (field, list) in [
-            ("allowed_policies", &mut self.allowed_policies),
-            ("allowed_policies_glob", &mut self.allowed_policies_glob),
+    fn change_lists(&mut self, fields: &RoleFields) {
+        for (sent, list) in [
+            (&fields.allowed_policies, &mut self.allowed_policies),
+            (&fields.allowed_policies_glob, &mut self.allowed_policies_glob),
         ] {
-            if let Some(names) = fields.texts(field)? {
-                *list = normalize_policies(&names, false);
+            if let Some(names) = sent {
+                *list = normalize_policies(names, false);
             }
         }
         // In these lists, `root` is a name like any other. It does not replace the rest.
-        for (field, list) in [
-            ("disallowed_policies", &mut self.disallowed_policies),
-            ("disallowed_policies_glob", &mut self.disallowed_policies_glob),
-            (ENTITY_ALIASES, &mut self.allowed_entity_aliases),
+        for (sent, list) in [
+            (&fields.disallowed_policies, &mut self.disallowed_policies),
+            (&fields.disallowed_policies_glob, &mut self.disallowed_policies_glob),
+            (&fields.allowed_entity_aliases, &mut self.allowed_entity_aliases),
         ] {
-            if let Some(names) = fields.texts(field)? {
-                *list = normalize_names(&names);
+            if let Some(names) = sent {
+                *list = normalize_names(names);
             }
         }
-        if fields.value(ENTITY_ALIASES).is_some() {
+        if fields.allowed_entity_aliases.is_some() {
             self.used_names.push(ENTITY_ALIASES.to_owned());
         }
-        Ok(())
     }
 
-    /// Applies the fields that also have a deprecated name. Returns warnings for the client.
-    fn change_renamed_fields(&mut self, fields: &Fields<'_>) -> Result<Vec<String>, ApiError> {
-        let mut warnings = Vec::new();
-        for (old, new) in [
-            ("period", "token_period"),
-            ("bound_cidrs", "token_bound_cidrs"),
-            ("explicit_max_ttl", "token_explicit_max_ttl"),
-        ] {
-            let (has_old, has_new) = (fields.value(old).is_some(), fields.value(new).is_some());
-            if has_new {
-                self.used_names.retain(|name| name != old);
-            } else if has_old {
-                self.used_names.push(old.to_owned());
-            }
-            if has_new && has_old {
-                warnings.push(format!(
-                    "Both '{new}' and deprecated '{old}' value supplied, ignoring the deprecated value"
-                ));
-            }
-            let field = if has_new { new } else { old };
-            match old {
-                "period" => self.period_s = fields.ttl_s(field)?.unwrap_or(self.period_s),
-                "bound_cidrs" => {
-                    if let Some(ranges) = fields.texts(field)? {
-                        check_cidrs(&ranges)?;
-                        self.bound_cidrs = without_host_masks(&ranges);
-                    }
-                }
-                _ => self.explicit_max_ttl_s = fields.ttl_s(field)?.unwrap_or(self.explicit_max_ttl_s),
-            }
+    /// Returns the value of `token_<name>`, or else that of the deprecated field `name`.
+    ///
+    /// Remembers which name the client has used.
+    fn either<T>(
+        &mut self,
+        name: &str,
+        new: Option<T>,
+        old: Option<T>,
+        warnings: &mut Vec<String>,
+    ) -> Option<T> {
+        if new.is_some() {
+            self.used_names.retain(|used| used != name);
+        } else if old.is_some() {
+            self.used_names.push(name.to_owned());
         }
-        Ok(warnings)
+        if new.is_some() && old.is_some() {
+            warnings.push(format!(
+                "Both 'token_{name}' and deprecated '{name}' value supplied, ignoring the deprecated value"
+            ));
+        }
+        new.or(old)
     }
 
     /// Returns a token of this role with the current period and maximum lifetime of the role.

@@ -13,6 +13,7 @@ use crate::{
     framework::{EngineRequest, EngineRoute, MountView},
     logical::{
         error::ApiError,
+        fields::AnyFields,
         path::RequestPath,
         request::{Operation, Request},
         response::ResponseBody,
@@ -22,7 +23,11 @@ use crate::{
 };
 
 /// Runs a request on the secrets engine or auth method that is mounted at its path.
-pub(in crate::core) fn run_engine(call: &Call<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+pub(in crate::core) fn run_engine(
+    call: &Call<'_>,
+    _: AnyFields,
+    txn: &mut Transaction,
+) -> Result<ResponseBody, ApiError> {
     let Call { core, request, unsealed, .. } = *call;
     let table = core.mounts.table(&unsealed.barrier, txn)?;
     let path = request.path.as_str();

@@ -12,7 +12,7 @@ use super::{
     MAX_RERUNS,
     authorization::{UncheckedCall, UseLimit},
     context::RequestContext,
-    route::{Action, NodeFn, Route, TxnFn},
+    route::{Action, NodeCall, NodeFn, Route, TxnFn},
     single_flight::LeaderOutcome,
 };
 use crate::{
@@ -105,11 +105,11 @@ impl Core {
         route: &Route,
     ) -> Result<LeaderOutcome, ApiError> {
         self.authorize_effect(request, context, route).await?;
-        Ok(match run(self, request, context).await {
+        Ok(match run(NodeCall { core: self, request, context }).await {
             Err(ApiError::NoLeader) => LeaderOutcome::NotLeader,
-            result => {
-                LeaderOutcome::Answered(result.map(|body| body.with_warnings(route.unknown_fields(request))))
-            }
+            result => LeaderOutcome::Answered(
+                result.map(|body| route.add_field_warnings(body, request, request.path.as_str())),
+            ),
         })
     }
 }

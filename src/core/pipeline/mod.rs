@@ -33,7 +33,7 @@ use self::{
     authorization::{Audited, Caller, UncheckedCall, UseLimit},
     context::RequestContext,
     in_flight::InFlightRequest,
-    route::{Access, Action, Call, NodeFn, Route, TxnFn, ready},
+    route::{Access, Action, Call, NodeCall, NodeFn, Route, TxnFn},
 };
 use super::{
     Core,
@@ -127,7 +127,7 @@ impl Core {
             return Err(ApiError::invalid(wrapping::NOT_WRAPPED));
         }
         if let Some(run) = self.needs_no_authorization(&request, context, route) {
-            return run(self, &request, context).await;
+            return run(NodeCall { core: self, request: &request, context }).await;
         }
         if self.node.unsealed().is_none() {
             // Sealing a sealed node changes nothing, so it needs no token.
@@ -146,7 +146,7 @@ impl Core {
                 let result = authorized.map(|()| ResponseBody::NoContent);
                 self.audit_response(&request, context, &result);
                 result?;
-                run(self, &request, context).await
+                run(NodeCall { core: self, request: &request, context }).await
             }
             Action::Node(run) => self.run_on_node(run, &request, context, route).await,
             // The leader stores wrapped responses.
@@ -175,7 +175,7 @@ impl Core {
         match route.action {
             Action::Local(run) if route.access == Access::Public => Some(run),
             Action::Read(_) if route.path == info::METRICS_PATH && context.unauthenticated_metrics => {
-                Some(|core, request, _| ready(info::metrics(core, request)))
+                Some(&info::public_metrics)
             }
             // A node without a vault restores a snapshot for every client, as it creates a vault
             // for every client.
@@ -193,12 +193,10 @@ impl Core {
         route: &Route,
     ) -> Result<ResponseBody, ApiError> {
         let result = match self.authorize_effect(request, context, route).await {
-            Ok(()) => run(self, request, context).await.map(|body| {
-                let warnings = route.unknown_fields(request);
-                body.with_warnings(warnings)
-            }),
+            Ok(()) => run(NodeCall { core: self, request, context }).await,
             Err(error) => Err(error),
         };
+        let result = result.map(|body| route.add_field_warnings(body, request, request.path.as_str()));
         self.audit_response(request, context, &result);
         result
     }
@@ -394,7 +392,7 @@ impl UncheckedCall<'_> {
         let caller = self.check(use_limit, txn)?;
         let Self { core, request, route, unsealed, .. } = *self;
         let body = handler(&Call { core, request, caller: &caller, unsealed }, txn)?;
-        let body = request.page()?.select(body)?.with_warnings(route.unknown_fields(request));
+        let body = route.add_field_warnings(request.page()?.select(body)?, request, request.path.as_str());
         match request.wrap_ttl_s {
             Some(ttl_s) if use_limit == UseLimit::Counted => wrapping::wrap(body, ttl_s, self, &caller, txn),
             _ => Ok(body),

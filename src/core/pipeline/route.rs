@@ -1,24 +1,34 @@
-//! A row of the route table: the path, the operations, the callers, the fields and the function that
-//! handles the request. The [`Action`] also says where the request runs.
+//! The handlers of the vault's own endpoints. A row of the table says where its handler runs:
+//!
+//! ```text
+//! route("sys/remount", &[Update], Access::Sudo, writes(remount))
+//! ```
+//!
+//! `reads`, `reads_on_leader` and `writes` take a function of a [`Call`], the fields and a
+//! transaction. `local`, `on_node` and `effect` take an `async fn` of a [`NodeCall`] and the
+//! fields. The fields are parsed after the request is authorized and audited.
 
 use std::sync::Arc;
 
 use keystead_raft::BoxFuture;
-use serde_json::{Map, Value, json};
 
 use super::{authorization::Audited, context::RequestContext};
-pub use crate::framework::Access;
+pub use crate::framework::{Access, route::route};
 use crate::{
     core::Core,
+    framework::{self, route::Handler},
     logical::{
         error::ApiError,
-        fields::Fields,
+        fields::RequestFields,
         request::{Operation, Request},
         response::ResponseBody,
     },
     state::transaction::Transaction,
     token::Unsealed,
 };
+
+/// An endpoint of the vault itself.
+pub type Route = framework::route::Route<Action>;
 
 /// The function that handles requests of an endpoint, and the node on which it runs.
 #[derive(Clone, Copy)]
@@ -41,16 +51,16 @@ pub enum Action {
     Effect(NodeFn),
 }
 
-/// A function that handles a request outside of a transaction.
-pub type NodeFn = for<'a> fn(&'a Arc<Core>, &'a Request, &'a RequestContext) -> HandlerFuture<'a>;
+/// A function that parses the fields of a request, and handles it outside of a transaction.
+pub type NodeFn = &'static (dyn for<'a> Fn(NodeCall<'a>) -> HandlerFuture<'a> + Sync);
 
 /// The future of a request's response body.
 pub type HandlerFuture<'a> = BoxFuture<'a, Result<ResponseBody, ApiError>>;
 
-/// A function that handles a request in a transaction.
+/// A function that parses the fields of a request, and handles it in a transaction.
 ///
 /// It may run again after a conflict, so it has no other effects.
-pub type TxnFn = for<'a> fn(&Call<'a>, &mut Transaction) -> Result<ResponseBody, ApiError>;
+pub type TxnFn = &'static (dyn Fn(&Call<'_>, &mut Transaction) -> Result<ResponseBody, ApiError> + Sync);
 
 /// An authorized request, with the vault and the keys that its handler needs.
 #[derive(Clone, Copy)]
@@ -66,11 +76,6 @@ pub struct Call<'a> {
 }
 
 impl<'a> Call<'a> {
-    /// Returns the fields of the request's body, or of its query.
-    pub fn fields(&self) -> Fields<'a> {
-        Fields(&self.request.data)
-    }
-
     /// Returns the part of the request's path below `folder`.
     ///
     /// It is empty if the path is the folder itself.
@@ -78,6 +83,17 @@ impl<'a> Call<'a> {
         let below = self.request.path.as_str().strip_prefix(folder);
         below.and_then(|below| below.strip_prefix('/')).unwrap_or_default()
     }
+}
+
+/// A request that runs outside of a transaction.
+#[derive(Clone, Copy)]
+pub struct NodeCall<'a> {
+    /// The vault of this node.
+    pub core: &'a Arc<Core>,
+    /// The request of the client.
+    pub request: &'a Request,
+    /// What this node keeps about the request.
+    pub context: &'a RequestContext,
 }
 
 /// Which node handles a request.
@@ -91,86 +107,87 @@ pub enum RunsOn {
     Leader,
 }
 
-/// The JSON type of a request field.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum FieldType {
-    /// Durations are strings such as `90m`. A number of seconds is accepted, too.
-    String,
-    /// A whole number.
-    Integer,
-    /// A number that may have a fraction.
-    Number,
-    /// `true` or `false`.
-    Boolean,
-    /// A list of strings.
-    Array,
-    /// A map of names to values.
-    Object,
+/// Declares a handler that runs on any unsealed node, in a linearizable read.
+pub(in crate::core) fn reads<F: RequestFields>(
+    handler: impl Fn(&Call<'_>, F, &mut Transaction) -> Result<ResponseBody, ApiError> + Sync + 'static,
+) -> Handler<Action> {
+    Handler::new::<F>(Action::Read(txn_fn(handler)))
 }
 
-/// The names of an endpoint's request fields, by their type.
-pub type FieldTypes = &'static [(FieldType, &'static [&'static str])];
-
-/// An endpoint: its path, operations, required access, fields and handler.
-#[derive(Clone, Copy)]
-pub struct Route {
-    /// The path. `*` at its end stands for one or more segments.
-    pub path: &'static str,
-    /// The operations that the row is for. Another row may have the same path and other operations.
-    pub operations: &'static [Operation],
-    /// The callers that may use it.
-    pub access: Access,
-    /// The handler, and where it runs.
-    pub action: Action,
-    /// The fields of the body, or of the query where there is no body.
-    pub fields: FieldTypes,
-    /// Whether the response warns about fields that are not in `fields`.
-    pub warns_of_unknown_fields: bool,
-    /// Whether field names are matched without regard to case.
-    ///
-    /// Vault decodes these bodies into Go structures.
-    pub ignores_field_case: bool,
+/// Declares a handler that runs on the leader, in a transaction without writes.
+pub(in crate::core) fn reads_on_leader<F: RequestFields>(
+    handler: impl Fn(&Call<'_>, F, &mut Transaction) -> Result<ResponseBody, ApiError> + Sync + 'static,
+) -> Handler<Action> {
+    Handler::new::<F>(Action::LeaderRead(txn_fn(handler)))
 }
 
-/// Creates an endpoint for the route table.
-pub(in crate::core) const fn route(
-    path: &'static str,
-    operations: &'static [Operation],
-    access: Access,
-    action: Action,
-) -> Route {
-    Route {
-        path,
-        operations,
-        access,
-        action,
-        fields: &[],
-        warns_of_unknown_fields: false,
-        ignores_field_case: false,
+/// Declares a handler that runs on the leader, in one transaction.
+pub(in crate::core) fn writes<F: RequestFields>(
+    handler: impl Fn(&Call<'_>, F, &mut Transaction) -> Result<ResponseBody, ApiError> + Sync + 'static,
+) -> Handler<Action> {
+    Handler::new::<F>(Action::Write(txn_fn(handler)))
+}
+
+/// Declares a handler that runs on the receiving node, even if it is sealed. It is not audited.
+pub(in crate::core) fn local<F: RequestFields>(handler: impl for<'a> NodeHandler<'a, F>) -> Handler<Action> {
+    Handler::new::<F>(Action::Local(node_fn(handler)))
+}
+
+/// Declares a handler that runs on the receiving node, while it is unsealed.
+pub(in crate::core) fn on_node<F: RequestFields>(
+    handler: impl for<'a> NodeHandler<'a, F>,
+) -> Handler<Action> {
+    Handler::new::<F>(Action::Node(node_fn(handler)))
+}
+
+/// Declares a handler that runs on the leader, outside of a transaction.
+pub(in crate::core) fn effect<F: RequestFields>(handler: impl for<'a> NodeHandler<'a, F>) -> Handler<Action> {
+    Handler::new::<F>(Action::Effect(node_fn(handler)))
+}
+
+/// An `async fn` of a [`NodeCall`] and the fields `F`.
+///
+/// `AsyncFn` cannot require that the future is `Send`.
+pub(in crate::core) trait NodeHandler<'a, F>: Sync + 'static {
+    fn start(&self, call: NodeCall<'a>, fields: F) -> HandlerFuture<'a>;
+}
+
+impl<'a, F, H, R> NodeHandler<'a, F> for H
+where
+    H: Fn(NodeCall<'a>, F) -> R + Sync + 'static,
+    R: Future<Output = Result<ResponseBody, ApiError>> + Send + 'a,
+{
+    fn start(&self, call: NodeCall<'a>, fields: F) -> HandlerFuture<'a> {
+        Box::pin(self(call, fields))
     }
 }
 
-/// Wraps a result that is already known as the future of a handler.
-pub(in crate::core) fn ready<'a>(result: Result<ResponseBody, ApiError>) -> HandlerFuture<'a> {
-    Box::pin(std::future::ready(result))
+fn txn_fn<F: RequestFields>(
+    handler: impl Fn(&Call<'_>, F, &mut Transaction) -> Result<ResponseBody, ApiError> + Sync + 'static,
+) -> TxnFn {
+    Box::leak(Box::new(move |call: &Call<'_>, txn: &mut Transaction| {
+        handler(call, call.request.fields()?, txn)
+    }))
+}
+
+fn node_fn<F: RequestFields>(handler: impl for<'a> NodeHandler<'a, F>) -> NodeFn {
+    let run: Box<dyn for<'a> Fn(NodeCall<'a>) -> HandlerFuture<'a> + Sync> =
+        Box::new(move |call| match call.request.fields::<F>() {
+            Ok(fields) => handler.start(call, fields),
+            Err(error) => Box::pin(std::future::ready(Err(error))),
+        });
+    Box::leak(run)
 }
 
 impl Route {
-    /// Documents the request fields of the endpoint.
-    pub(in crate::core) const fn fields(mut self, fields: FieldTypes) -> Self {
-        self.fields = fields;
-        self
-    }
-
-    /// Documents all request fields of the endpoint, and warns clients that send others.
-    pub(in crate::core) const fn only_fields(mut self, fields: FieldTypes) -> Self {
-        self.fields = fields;
-        self.warns_of_unknown_fields = true;
+    /// Ignores unknown fields without a warning. Plain JSON and the status 204 never have one.
+    pub(in crate::core) fn lenient(mut self) -> Self {
+        self.warns_of_unknown_fields = false;
         self
     }
 
     /// Matches field names without regard to case.
-    pub(in crate::core) const fn ignoring_field_case(mut self) -> Self {
+    pub(in crate::core) fn ignoring_field_case(mut self) -> Self {
         self.ignores_field_case = true;
         self
     }
@@ -217,43 +234,6 @@ impl Route {
             Action::Local(_) => self.path == "sys/init" && operation.writes(),
             Action::Node(_) | Action::Effect(_) => true,
             Action::Read(_) | Action::LeaderRead(_) | Action::Write(_) => false,
-        }
-    }
-
-    /// Returns warnings about fields of a request that the route does not have.
-    pub fn unknown_fields(&self, request: &Request) -> Vec<String> {
-        if !self.warns_of_unknown_fields {
-            return Vec::new();
-        }
-        let mut known: Vec<&str> = self.fields.iter().flat_map(|(_, names)| names.iter().copied()).collect();
-        known.extend(request.common_fields());
-        Fields(&request.data).unknown_warning(&known)
-    }
-
-    /// Returns the JSON schema of the request's body, for the OpenAPI document.
-    pub fn body_schema(&self) -> Value {
-        let mut properties = Map::new();
-        for (field_type, names) in self.fields {
-            for name in *names {
-                properties.insert((*name).to_owned(), field_type.schema());
-            }
-        }
-        match properties.is_empty() {
-            true => json!({ "type": "object" }),
-            false => json!({ "properties": properties, "type": "object" }),
-        }
-    }
-}
-
-impl FieldType {
-    fn schema(self) -> Value {
-        match self {
-            Self::String => json!({ "type": "string" }),
-            Self::Integer => json!({ "type": "integer" }),
-            Self::Number => json!({ "type": "number" }),
-            Self::Boolean => json!({ "type": "boolean" }),
-            Self::Array => json!({ "items": { "type": "string" }, "type": "array" }),
-            Self::Object => json!({ "type": "object" }),
         }
     }
 }

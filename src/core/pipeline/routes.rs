@@ -1,12 +1,14 @@
 //! The route table: one row for each endpoint of the vault itself.
 //!
-//! [`Route`] describes a row. The rows are beside their functions: to add an endpoint, add a function
-//! and its row to one of the modules in [`TABLES`]. The OpenAPI document, the help about paths and
-//! the warnings about unknown fields are made from the rows.
+//! The rows are beside their handlers. To add an endpoint, add a function and its row to a module
+//! in `MODULES`. The OpenAPI document, the help about paths and the warnings about unknown fields
+//! are made from the rows.
+
+use std::{collections::HashMap, sync::LazyLock};
 
 use super::{
     engine_requests,
-    route::{Access, Action, Call, Route, ready, route},
+    route::{Access, Action, Call, NodeCall, Route, local, reads, route, writes},
 };
 use crate::{
     core::sys::{
@@ -17,8 +19,10 @@ use crate::{
         seal::{break_glass, key_rotation, rekey, share_backup},
         status, tools,
     },
+    framework,
     logical::{
         error::ApiError,
+        fields::NoFields,
         path::RequestPath,
         request::{
             Operation::{self, Delete, Help, List, Patch, Read, Update},
@@ -29,31 +33,31 @@ use crate::{
     state::transaction::Transaction,
 };
 
-/// The route tables of all modules that have endpoints.
-pub const TABLES: &[&[Route]] = &[
-    allow_list::ROUTES,
-    auditing::ROUTES,
-    break_glass::ROUTES,
-    capabilities::ROUTES,
-    catalog::ROUTES,
-    cluster_tls_keys::ROUTES,
-    cors::ROUTES,
-    health::ROUTES,
-    key_rotation::ROUTES,
-    leases::ROUTES,
-    members::ROUTES,
-    policies::ROUTES,
-    quotas::ROUTES,
-    rekey::ROUTES,
-    share_backup::ROUTES,
-    snapshot_auto::ROUTES,
-    snapshots::ROUTES,
-    info::ROUTES,
-    mounts::ROUTES,
-    status::ROUTES,
-    tools::ROUTES,
-    tokens::ROUTES,
-    wrapping::ROUTES,
+/// The rows of all modules that have endpoints.
+const MODULES: &[fn() -> Vec<Route>] = &[
+    allow_list::routes,
+    auditing::routes,
+    break_glass::routes,
+    capabilities::routes,
+    catalog::routes,
+    cluster_tls_keys::routes,
+    cors::routes,
+    health::routes,
+    key_rotation::routes,
+    leases::routes,
+    members::routes,
+    policies::routes,
+    quotas::routes,
+    rekey::routes,
+    share_backup::routes,
+    snapshot_auto::routes,
+    snapshots::routes,
+    info::routes,
+    mounts::routes,
+    status::routes,
+    tools::routes,
+    tokens::routes,
+    wrapping::routes,
 ];
 
 /// The routes of all secrets engines and auth methods: one for reads, and one for writes.
@@ -61,30 +65,59 @@ pub const TABLES: &[&[Route]] = &[
 /// [`find`] chooses by the operation. [`Core::route_of`] corrects that with the engine's own route.
 ///
 /// [`Core::route_of`]: crate::core::Core::route_of
-pub const ENGINE_ROUTES: [Route; 2] = [
-    route("*", &[Read, List], Access::OfEngine, Action::Read(engine_requests::run_engine)),
-    route("*", &[Update, Patch, Delete], Access::OfEngine, Action::Write(engine_requests::run_engine)),
-];
+pub static ENGINE_ROUTES: LazyLock<[Route; 2]> = LazyLock::new(|| {
+    [
+        route("*", &[Read, List], Access::OfEngine, reads(engine_requests::run_engine)),
+        route("*", &[Update, Patch, Delete], Access::OfEngine, writes(engine_requests::run_engine)),
+    ]
+});
 
-/// Paths of the vault itself that do not exist. The error is returned only to clients with a token.
-const UNKNOWN: Route =
-    route("unknown", &[Read, List, Update, Patch, Delete], Access::Token, Action::Read(unknown_path));
+static TABLE: LazyLock<Table> = LazyLock::new(|| {
+    let all: Vec<Route> = MODULES.iter().flat_map(|routes| routes()).collect();
+    let mut groups: HashMap<&'static str, Vec<Route>> = HashMap::new();
+    for route in &all {
+        groups.entry(group_name(route.path)).or_default().push(*route);
+    }
+    Table {
+        all,
+        groups,
+        unknown: route("unknown", &[Read, List, Update, Patch, Delete], Access::Token, reads(unknown_path)),
+        help: route("help", &[Help], Access::Token, reads(info::help)),
+        method_not_allowed: route("", &[], Access::Public, local(method_not_allowed)),
+        unsupported: [false, true].map(|authenticated| {
+            let refuse =
+                reads(move |_, _: NoFields, _| Err(ApiError::UnsupportedOperation { authenticated }));
+            route("", &[], Access::Token, refuse)
+        }),
+    }
+});
 
-const HELP: Route = route("help", &[Help], Access::Token, Action::Read(info::help));
+struct Table {
+    all: Vec<Route>,
+    /// The rows by the first two segments of their path, so that a request is compared with few.
+    groups: HashMap<&'static str, Vec<Route>>,
+    /// For paths that do not exist. The error is returned only to clients with a token.
+    unknown: Route,
+    help: Route,
+    /// For other operations on the path of an [`Action::Local`].
+    method_not_allowed: Route,
+    /// For other operations on a public path, and on one that needs a token.
+    unsupported: [Route; 2],
+}
 
 /// First segments of the paths of the vault itself.
 const OWN_AREAS: [&str; 2] = ["sys", "auth"];
 
 /// Returns all endpoints except those of secrets engines and auth methods.
 pub fn all() -> impl Iterator<Item = &'static Route> {
-    TABLES.iter().copied().flatten()
+    TABLE.all.iter()
 }
 
 /// Finds the route of a request. Routes for cluster members are unknown paths for clients.
 pub fn find_for(request: &Request) -> Route {
     let route = find(&request.path, request.operation);
     match route.access {
-        Access::ClusterMember if !request.internal => UNKNOWN,
+        Access::ClusterMember if !request.internal => TABLE.unknown,
         _ if wrapping::unwraps_own_token(request) => Route { access: Access::Public, ..route },
         _ => route,
     }
@@ -95,54 +128,42 @@ pub fn find_for(request: &Request) -> Route {
 /// Paths and operations that do not exist have a route whose handler says so.
 pub fn find(path: &RequestPath, operation: Operation) -> Route {
     if operation == Help {
-        return HELP;
+        return TABLE.help;
     }
     let path = path.as_str();
-    let owned = path.split('/').next().is_some_and(|area| OWN_AREAS.contains(&area));
-    if !owned {
+    let is_own = path.split('/').next().is_some_and(|area| OWN_AREAS.contains(&area));
+    let is_auth_method =
+        path.strip_prefix("auth/").is_some_and(|below| !below.is_empty() && !below.starts_with("token/"));
+    if !is_own || is_auth_method {
         return ENGINE_ROUTES[usize::from(operation.writes())];
     }
-    let mut of_path = None;
-    for route in all().filter(|route| matches(route.path, path)) {
-        if route.operations.contains(&operation) {
-            return *route;
-        }
-        of_path = Some(route);
+    let Some(group) = TABLE.groups.get(group_name(path)) else { return TABLE.unknown };
+    if let Ok(route) = framework::route::find(group, path, operation) {
+        return *route;
     }
-    if let Some(route) = of_path {
-        return unsupported(route);
-    }
-    if matches("auth/*", path) && !path.starts_with("auth/token/") {
-        return ENGINE_ROUTES[usize::from(operation.writes())];
-    }
-    UNKNOWN
+    // With the slash of a listing, the path of a row that cannot be listed is unknown.
+    group.iter().rfind(|route| route.matches(path, Read)).map_or(TABLE.unknown, unsupported)
 }
 
-fn matches(pattern: &str, path: &str) -> bool {
-    match pattern.strip_suffix('*') {
-        Some(prefix) => path.strip_prefix(prefix).is_some_and(|rest| !rest.is_empty()),
-        None => pattern == path,
-    }
+/// Returns the first two segments of a path.
+fn group_name(path: &str) -> &str {
+    path.match_indices('/').nth(1).map_or(path, |(end, _)| &path[..end])
 }
 
 /// The route of an operation that a path does not support.
 fn unsupported(of_path: &Route) -> Route {
-    let (access, action): (_, Action) = match (of_path.action, of_path.access) {
-        (Action::Local(_), _) => {
-            (Access::Public, Action::Local(|_, _, _| ready(Err(ApiError::MethodNotAllowed))))
-        }
-        (_, Access::Public) => (
-            Access::Public,
-            Action::Read(|_, _| Err(ApiError::UnsupportedOperation { authenticated: false })),
-        ),
-        (_, access) => {
-            (access, Action::Read(|_, _| Err(ApiError::UnsupportedOperation { authenticated: true })))
-        }
-    };
-    route(of_path.path, &[], access, action)
+    let Route { path, access, .. } = *of_path;
+    match of_path.action {
+        Action::Local(_) => Route { path, ..TABLE.method_not_allowed },
+        _ => Route { path, access, ..TABLE.unsupported[usize::from(access != Access::Public)] },
+    }
 }
 
-fn unknown_path(call: &Call<'_>, _: &mut Transaction) -> Result<ResponseBody, ApiError> {
+async fn method_not_allowed(_: NodeCall<'_>, _: NoFields) -> Result<ResponseBody, ApiError> {
+    Err(ApiError::MethodNotAllowed)
+}
+
+fn unknown_path(call: &Call<'_>, _: NoFields, _: &mut Transaction) -> Result<ResponseBody, ApiError> {
     let path = call.request.path.as_str();
     if path.starts_with("auth/") && !path.starts_with("auth/token/") {
         return Err(ApiError::NoRoute(path.to_owned()));
@@ -194,7 +215,7 @@ mod tests {
             assert!(!route.operations.is_empty(), "{}", route.path);
             for other in all().skip(at + 1) {
                 let (path, other_path) = (route.path.replace('*', "x"), other.path.replace('*', "x"));
-                let overlap = matches(route.path, &other_path) || matches(other.path, &path);
+                let overlap = route.matches(&other_path, Read) || other.matches(&path, Read);
                 let shared = route.operations.iter().find(|operation| other.operations.contains(operation));
                 assert!(!overlap || shared.is_none(), "{} and {}: {shared:?}", route.path, other.path);
             }
@@ -202,14 +223,23 @@ mod tests {
     }
 
     #[test]
-    fn fields_of_a_row_are_named_once() {
+    fn every_row_is_found_by_its_path() {
         for route in all() {
-            let mut names: Vec<&str> =
-                route.fields.iter().flat_map(|(_, names)| names.iter().copied()).collect();
-            let count = names.len();
-            names.sort_unstable();
-            names.dedup();
-            assert_eq!(names.len(), count, "{}", route.path);
+            for operation in route.operations {
+                let slash = if *operation == List { "/" } else { "" };
+                let path = RequestPath::from_encoded(&(route.path.replace('*', "x") + slash)).unwrap();
+                let found = find(&path, *operation);
+                assert_eq!((found.path, found.operations), (route.path, route.operations), "{operation:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn every_field_has_a_help_text() {
+        for route in all() {
+            for (name, schema) in route.fields.schemas() {
+                assert!(schema["description"].is_string(), "{} {name}", route.path);
+            }
         }
     }
 
@@ -247,7 +277,7 @@ mod tests {
 
     #[test]
     fn actions_fit_the_operations() {
-        for route in all().chain(&ENGINE_ROUTES) {
+        for route in all().chain(ENGINE_ROUTES.iter()) {
             let writes = route.operations.iter().any(|operation| operation.writes());
             match route.action {
                 Action::Write(_) => assert!(writes, "{}", route.path),

@@ -1,15 +1,18 @@
 //! The plugin catalog, and errors for features of Vault that are missing here.
 
+use schemars::JsonSchema;
+use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
 use crate::{
     core::{
-        pipeline::route::{Access, Action, FieldType, Route, ready, route},
+        pipeline::route::{Access, Call, NodeCall, Route, on_node, reads, route},
         registry::plugins,
     },
     logical::{
         error::ApiError,
-        fields::Fields,
+        fields::NoFields,
+        path::segments,
         request::{
             Operation::{self, Delete, List, Read, Update},
             Request,
@@ -18,24 +21,37 @@ use crate::{
         time::rfc3339,
         uuid,
     },
-    state::mounts::PLUGIN_VERSION,
+    state::{mounts::PLUGIN_VERSION, transaction::Transaction},
 };
 
-const PLUGINS: Action = Action::Node(|_, request, _| {
-    ready(answer_plugins(request).and_then(|body| request.page()?.select(body)))
-});
-const COUNTERS: Action = Action::Read(|call, txn| answer_counters(call.request, txn.now_ms()));
-
 /// The endpoints of the plugin catalog and of client counters.
-pub(in crate::core) const ROUTES: &[Route] = &[
-    route("sys/plugins/catalog", &[Read], Access::Token, PLUGINS),
-    route("sys/plugins/catalog/*", &[Read, List, Update, Delete], Access::Sudo, PLUGINS),
-    route("sys/plugins/runtimes/catalog", &[Read], Access::Token, PLUGINS),
-    route("sys/plugins/reload/*", &[Read, Update], Access::Token, PLUGINS)
-        .fields(&[(FieldType::String, &["plugin"])]),
-    route("sys/internal/counters/activity", &[Read], Access::Token, COUNTERS),
-    route("sys/internal/counters/config", &[Read], Access::Token, COUNTERS),
-];
+pub(in crate::core) fn routes() -> Vec<Route> {
+    let routes = [
+        route("sys/plugins/catalog", &[Read], Access::Token, on_node(answer_plugins)),
+        route("sys/plugins/catalog/*", &[Read, List, Update, Delete], Access::Sudo, on_node(answer_plugins)),
+        route("sys/plugins/runtimes/catalog", &[Read], Access::Token, on_node(answer_plugins)),
+        route("sys/plugins/reload/*", &[Read, Update], Access::Token, on_node(reload)),
+        route("sys/internal/counters/activity", &[Read], Access::Token, reads(activity)),
+        route("sys/internal/counters/config", &[Read], Access::Token, reads(counter_config)),
+    ];
+    routes.map(Route::lenient).into()
+}
+
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(default)]
+struct ReloadFields {
+    /// Name of the plugin, for sys/plugins/reload/backend.
+    plugin: String,
+}
+
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(default)]
+struct ActivityFields {
+    /// Start of the period, as an RFC 3339 time. The default is now.
+    start_time: String,
+    /// End of the period, as an RFC 3339 time. The default is now.
+    end_time: String,
+}
 
 /// Paths that need Vault Enterprise.
 const ENTERPRISE: [&str; 13] = [
@@ -81,11 +97,9 @@ pub(in crate::core) fn missing_path(path: &str) -> ApiError {
 }
 
 /// `sys/plugins`: the catalog has the built-in engines and methods. There are no external plugins.
-fn answer_plugins(request: &Request) -> Result<ResponseBody, ApiError> {
-    let path = request.path.as_str().trim_end_matches('/');
-    let below = path.strip_prefix("sys/plugins/").unwrap_or_default();
-    let segments: Vec<&str> = below.split('/').collect();
-    match (segments.as_slice(), request.operation) {
+async fn answer_plugins(call: NodeCall<'_>, _: NoFields) -> Result<ResponseBody, ApiError> {
+    let request = call.request;
+    let body = match (plugin_segments(request).as_slice(), request.operation) {
         (["catalog"], Operation::Read) => Ok(ResponseBody::data(catalog())),
         (["catalog", kind], Operation::List) => ResponseBody::keys(
             plugins().filter(|plugin| plugin.0 == *kind).map(|plugin| plugin.1.to_owned()).collect(),
@@ -104,21 +118,23 @@ fn answer_plugins(request: &Request) -> Result<ResponseBody, ApiError> {
             Err(ApiError::Refused("could not set plugin, plugin directory is not configured".to_owned()))
         }
         (["catalog", _, _], Operation::Delete) => Ok(ResponseBody::NoContent),
-        (["catalog", ..], _) => Err(ApiError::UnsupportedOperation { authenticated: true }),
-        (["reload", "backend"] | ["reload", _, _], Operation::Update) => {
-            reload(&segments, &Fields(&request.data))
-        }
-        (["reload", _], _) => Err(ApiError::UnsupportedPath { authenticated: true }),
-        _ => Err(missing_path(path)),
-    }
+        _ => Err(ApiError::UnsupportedOperation { authenticated: true }),
+    };
+    request.page()?.select(body?)
+}
+
+/// Returns the segments of a request's path below `sys/plugins`.
+fn plugin_segments(request: &Request) -> Vec<&str> {
+    segments(request.path.as_str()).skip(2).collect()
 }
 
 /// Reloading a built-in plugin succeeds, as in Vault, and changes nothing.
-fn reload(segments: &[&str], fields: &Fields<'_>) -> Result<ResponseBody, ApiError> {
-    let name = match segments {
-        [_, "backend"] => fields.text_or_empty("plugin")?,
-        [.., name] => (*name).to_owned(),
-        [] => String::new(),
+async fn reload(call: NodeCall<'_>, fields: ReloadFields) -> Result<ResponseBody, ApiError> {
+    let name = match (plugin_segments(call.request).as_slice(), call.request.operation) {
+        ([_, "backend"], Update) => fields.plugin.as_str(),
+        ([_, _, name], Update) => *name,
+        ([_, _], _) => return Err(ApiError::UnsupportedPath { authenticated: true }),
+        _ => return Err(missing_path(call.request.path.as_str())),
     };
     let known = name.is_empty() || plugins().any(|plugin| plugin.1 == name);
     let warnings = if known { Vec::new() } else { vec!["no plugins were reloaded".to_owned()] };
@@ -153,29 +169,26 @@ fn named((name, value): (&str, Value)) -> (String, Value) {
     (name.to_owned(), value)
 }
 
-/// `sys/internal/counters/activity` and its `config`. Clients are not counted, so every number is
-/// 0.
-fn answer_counters(request: &Request, now_ms: u64) -> Result<ResponseBody, ApiError> {
-    if request.path.as_str().ends_with("config") {
-        let config = json!({
-            "billing_start_timestamp": "0001-01-01T00:00:00Z",
-            "enabled": "default-disabled",
-            "minimum_retention_months": 0,
-            "queries_available": false,
-            "reporting_enabled": false,
-            "retention_months": 48,
-        });
-        return Ok(ResponseBody::data(config.as_object().cloned().unwrap_or_default()));
-    }
-    let fields = Fields(&request.data);
-    let time = |name| -> Result<String, ApiError> {
-        Ok(fields.text(name)?.filter(|text| !text.is_empty()).unwrap_or_else(|| rfc3339(now_ms)))
-    };
+fn counter_config(_: &Call<'_>, _: NoFields, _: &mut Transaction) -> Result<ResponseBody, ApiError> {
+    let config = json!({
+        "billing_start_timestamp": "0001-01-01T00:00:00Z",
+        "enabled": "default-disabled",
+        "minimum_retention_months": 0,
+        "queries_available": false,
+        "reporting_enabled": false,
+        "retention_months": 48,
+    });
+    Ok(ResponseBody::data(config.as_object().cloned().unwrap_or_default()))
+}
+
+/// Clients are not counted, so every number is 0.
+fn activity(_: &Call<'_>, fields: ActivityFields, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+    let time = |sent: String| if sent.is_empty() { rfc3339(txn.now_ms()) } else { sent };
     let activity = json!({
         "by_namespace": [],
-        "end_time": time("end_time")?,
+        "end_time": time(fields.end_time),
         "months": [],
-        "start_time": time("start_time")?,
+        "start_time": time(fields.start_time),
         "total": {
             "acme_clients": 0, "clients": 0, "entity_clients": 0, "non_entity_clients": 0, "secret_syncs": 0,
         },

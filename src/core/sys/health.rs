@@ -1,16 +1,18 @@
 //! `sys/health`, `sys/livez` and `sys/readyz`, which load balancers and orchestrators call.
 
-use serde::Serialize;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
 use crate::{
     core::{
         API_VERSION, Core,
         node::{HealthFacts, Warning},
-        pipeline::route::{Access, Action, Route, ready, route},
+        pipeline::route::{Access, NodeCall, Route, local, route},
     },
     logical::{
         error::ApiError,
-        fields::{Fields, integer, parse_bool},
+        fields::{NoFields, integer, parse_bool},
         go_json,
         request::{Operation::Read, Request},
         response::{HealthState, ResponseBody},
@@ -19,32 +21,38 @@ use crate::{
 };
 
 /// The endpoints about the health of a node.
-pub(in crate::core) const ROUTES: &[Route] = &[
-    route(
-        "sys/health",
-        &[Read],
-        Access::Public,
-        Action::Local(|core, request, _| {
-            let facts = core.node.health();
-            ready(health(&facts, &core.warnings(&facts, request), &Fields(&request.data)))
-        }),
-    ),
-    route(
-        "sys/livez",
-        &[Read],
-        Access::Public,
-        Action::Local(|core, request, _| {
-            let facts = core.node.health();
-            ready(liveness(&facts, &core.warnings(&facts, request), &Fields(&request.data)))
-        }),
-    ),
-    route(
-        "sys/readyz",
-        &[Read],
-        Access::Public,
-        Action::Local(|core, _, _| ready(Ok(readiness(&core.node.health())))),
-    ),
-];
+pub(in crate::core) fn routes() -> Vec<Route> {
+    vec![
+        route("sys/health", &[Read], Access::Public, local(health)),
+        route("sys/livez", &[Read], Access::Public, local(liveness)),
+        route("sys/readyz", &[Read], Access::Public, local(readiness)),
+    ]
+}
+
+/// The values are converted later: as in Vault, an invalid one gets an error without a message.
+#[derive(Deserialize, JsonSchema)]
+struct HealthFields {
+    /// If true, a standby responds with the status of the leader.
+    standbyok: Option<Value>,
+    /// No effect. There are no performance standbys.
+    perfstandbyok: Option<Value>,
+    /// Status of the leader. The default is 200.
+    activecode: Option<Value>,
+    /// Status of a standby. The default is 429.
+    standbycode: Option<Value>,
+    /// Status of a sealed node. The default is 503.
+    sealedcode: Option<Value>,
+    /// Status of a node that is not initialized. The default is 501.
+    uninitcode: Option<Value>,
+    /// Status of a standby that has lost its leader.
+    haunhealthycode: Option<Value>,
+    /// Status of a node that was removed from the cluster.
+    removedcode: Option<Value>,
+    /// No effect. There is no replication between clusters.
+    drsecondarycode: Option<Value>,
+    /// No effect. There are no performance standbys.
+    performancestandbycode: Option<Value>,
+}
 
 impl Core {
     /// The warnings that the client may read.
@@ -67,7 +75,7 @@ impl Core {
     }
 }
 
-fn health(facts: &HealthFacts, warnings: &[String], query: &Fields<'_>) -> Result<ResponseBody, ApiError> {
+async fn health(call: NodeCall<'_>, query: HealthFields) -> Result<ResponseBody, ApiError> {
     #[derive(Serialize)]
     struct Body<'a> {
         initialized: bool,
@@ -95,23 +103,24 @@ fn health(facts: &HealthFacts, warnings: &[String], query: &Fields<'_>) -> Resul
         #[serde(skip_serializing_if = "<[String]>::is_empty")]
         warnings: &'a [String],
     }
+    let facts = call.core.node.health();
     let closed = facts.sealed || !facts.initialized;
     let mut state = facts.state();
-    let standby_ok = health_flag(query, "standbyok")?;
+    let standby_ok = health_flag(query.standbyok)?;
     // There are no performance standbys, but an invalid value is still an error.
-    health_flag(query, "perfstandbyok")?;
+    health_flag(query.perfstandbyok)?;
     let mut codes = [None; 7];
-    for (name, of) in [
-        ("activecode", Some(HealthState::Active)),
-        ("standbycode", Some(HealthState::Standby)),
-        ("sealedcode", Some(HealthState::Sealed)),
-        ("uninitcode", Some(HealthState::Uninitialized)),
-        ("drsecondarycode", None),
-        ("performancestandbycode", None),
-        ("haunhealthycode", Some(HealthState::Leaderless)),
-        ("removedcode", Some(HealthState::Removed)),
+    for (sent, of) in [
+        (query.activecode, Some(HealthState::Active)),
+        (query.standbycode, Some(HealthState::Standby)),
+        (query.sealedcode, Some(HealthState::Sealed)),
+        (query.uninitcode, Some(HealthState::Uninitialized)),
+        (query.drsecondarycode, None),
+        (query.performancestandbycode, None),
+        (query.haunhealthycode, Some(HealthState::Leaderless)),
+        (query.removedcode, Some(HealthState::Removed)),
     ] {
-        let code = health_code(query, name)?;
+        let code = health_code(sent)?;
         if let Some(of) = of {
             codes[of as usize] = code;
         }
@@ -139,7 +148,7 @@ fn health(facts: &HealthFacts, warnings: &[String], query: &Fields<'_>) -> Resul
         removed_from_cluster: facts.removed,
         ha_connection_healthy: (!closed && facts.standby).then_some(!facts.leaderless),
         failure: facts.failure.as_deref(),
-        warnings,
+        warnings: &call.core.warnings(&facts, call.request),
     });
     Ok(ResponseBody::Health { state, code: codes[state as usize], body })
 }
@@ -147,8 +156,8 @@ fn health(facts: &HealthFacts, warnings: &[String], query: &Fields<'_>) -> Resul
 /// `/health` and `/livez`: as `sys/health`, but with status 200 unless the query names another one.
 /// An orchestrator restarts what does not answer 200 here, and a restart would not unseal a sealed
 /// node.
-fn liveness(facts: &HealthFacts, warnings: &[String], query: &Fields<'_>) -> Result<ResponseBody, ApiError> {
-    Ok(match health(facts, warnings, query)? {
+async fn liveness(call: NodeCall<'_>, query: HealthFields) -> Result<ResponseBody, ApiError> {
+    Ok(match health(call, query).await? {
         ResponseBody::Health { state, code, body } => {
             ResponseBody::Health { state, code: Some(code.unwrap_or(200)), body }
         }
@@ -157,7 +166,8 @@ fn liveness(facts: &HealthFacts, warnings: &[String], query: &Fields<'_>) -> Res
 }
 
 /// `/ready` and `/readyz`: 200 if this node serves or forwards requests for secrets.
-fn readiness(facts: &HealthFacts) -> ResponseBody {
+async fn readiness(call: NodeCall<'_>, _: NoFields) -> Result<ResponseBody, ApiError> {
+    let facts = call.core.node.health();
     let ready = facts.initialized && !facts.sealed && facts.leader_known;
     let body = go_json::to_string(&serde_json::json!({
         "initialized": facts.initialized,
@@ -166,12 +176,12 @@ fn readiness(facts: &HealthFacts) -> ResponseBody {
         "sealed": facts.sealed,
     }));
     let state = if ready { HealthState::Active } else { HealthState::Sealed };
-    ResponseBody::Health { state, code: None, body }
+    Ok(ResponseBody::Health { state, code: None, body })
 }
 
 /// A flag of `sys/health`. A flag without a value is true.
-fn health_flag(query: &Fields<'_>, name: &str) -> Result<bool, ApiError> {
-    match query.value(name).map(|value| value.as_str()) {
+fn health_flag(sent: Option<Value>) -> Result<bool, ApiError> {
+    match sent.as_ref().map(Value::as_str) {
         None => Ok(false),
         Some(Some("")) => Ok(true),
         Some(Some(text)) => parse_bool(text).ok_or(ApiError::Malformed),
@@ -179,14 +189,14 @@ fn health_flag(query: &Fields<'_>, name: &str) -> Result<bool, ApiError> {
     }
 }
 
-fn health_code(query: &Fields<'_>, name: &str) -> Result<Option<u16>, ApiError> {
-    let Some(value) = query.value(name) else {
+fn health_code(sent: Option<Value>) -> Result<Option<u16>, ApiError> {
+    let Some(value) = sent else {
         return Ok(None);
     };
     if value.as_str() == Some("") {
         return Err(ApiError::Malformed);
     }
-    integer(value)
+    integer(&value)
         .and_then(|code| u16::try_from(code).ok())
         // Codes below 200 are for interim responses.
         .filter(|code| (200..=999).contains(code))

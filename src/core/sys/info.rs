@@ -3,108 +3,116 @@
 
 use std::sync::LazyLock;
 
+use schemars::JsonSchema;
+use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
-use super::{catalog, host, openapi};
+use super::{catalog, host};
 use crate::{
     core::{
         BUILD_DATE, Core, VERSION,
         pipeline::{
-            route::{Access, Action, Call, FieldType, FieldTypes, Route, ready, route},
+            route::{Access, Call, HandlerFuture, NodeCall, Route, on_node, reads, reads_on_leader, route},
             routes,
         },
         registry,
     },
-    framework,
+    framework::{self, openapi::Document},
     logical::{
         error::ApiError,
-        fields::Fields,
+        fields::NoFields,
         go_json,
-        request::{
-            Operation::{self, Delete, List, Read, Update},
-            Request,
-        },
+        request::Operation::{Delete, List, Read, Update},
         response::ResponseBody,
         time::rfc3339,
     },
-    state::{mounts::MountEntry, transaction::Transaction},
+    state::transaction::Transaction,
 };
 
 /// The path of the endpoint with the metrics of this node.
 pub(in crate::core) const METRICS_PATH: &str = "sys/metrics";
 
-const LOGGERS: Action = Action::Node(|core, request, _| ready(core.loggers(request)));
-const LEVEL: FieldTypes = &[(FieldType::String, &["level"])];
-
 /// The endpoints with information about the server, such as `sys/metrics`.
-pub(in crate::core) const ROUTES: &[Route] = &[
-    route(METRICS_PATH, &[Read], Access::Token, Action::Read(|call, _| metrics(call.core, call.request)))
-        .only_fields(&[(FieldType::String, &["format"])]),
-    // The leader has the latest heartbeat of every node.
-    route("sys/ha-status", &[Read], Access::Token, Action::LeaderRead(|call, _| call.core.ha_status()))
-        .only_fields(&[]),
-    route(
-        "sys/host-info",
-        &[Read],
-        Access::Token,
-        Action::Node(|_, _, _| ready(Ok(ResponseBody::data(host::info())))),
-    )
-    .only_fields(&[]),
-    route("sys/version-history", &[List], Access::Token, Action::Read(version_history)).only_fields(&[]),
-    route("sys/version-history/", &[List], Access::Token, Action::Read(version_history)).only_fields(&[]),
-    route(
-        "sys/config/state/sanitized",
-        &[Read],
-        Access::Token,
-        Action::Node(|core, _, _| ready(Ok(ResponseBody::data(core.settings.sanitized.clone())))),
-    )
-    .only_fields(&[]),
-    route(
-        "sys/in-flight-req",
-        &[Read],
-        Access::Token,
-        Action::Node(|core, _, _| {
-            ready(Ok(ResponseBody::Raw(go_json::to_string(&core.in_flight.to_json()))))
-        }),
-    ),
-    route("sys/loggers", &[Read, Update, Delete], Access::Token, LOGGERS).fields(LEVEL),
-    route("sys/loggers/*", &[Read, Update, Delete], Access::Token, LOGGERS).fields(LEVEL),
-    route(
-        "sys/internal/ui/namespaces",
-        &[Read],
-        Access::OptionalToken,
-        Action::Read(|_, _| Ok(ResponseBody::data(Map::from_iter([("keys".to_owned(), json!([""]))])))),
-    )
-    .only_fields(&[]),
-    route("sys/internal/specs/openapi", &[Read], Access::OptionalToken, Action::Read(openapi_document)),
-    route(
-        "sys/replication/status",
-        &[Read],
-        Access::Public,
-        Action::Node(|_, _, _| {
-            ready(Ok(ResponseBody::data(Map::from_iter([("mode".to_owned(), "disabled".into())]))))
-        }),
-    )
-    .only_fields(&[]),
-    route("sys/leases", &[Read], Access::Sudo, IRREVOCABLE_LEASES),
-    route("sys/leases/count", &[Read], Access::Token, IRREVOCABLE_LEASES),
-];
+pub(in crate::core) fn routes() -> Vec<Route> {
+    vec![
+        route(METRICS_PATH, &[Read], Access::Token, reads(|call, fields, _| metrics(call.core, fields))),
+        // The leader has the latest heartbeat of every node.
+        route("sys/ha-status", &[Read], Access::Token, reads_on_leader(ha_status)),
+        route("sys/host-info", &[Read], Access::Token, on_node(host_info)),
+        route("sys/version-history", &[List], Access::Token, reads(version_history)),
+        route("sys/config/state/sanitized", &[Read], Access::Token, on_node(configuration)),
+        route("sys/in-flight-req", &[Read], Access::Token, on_node(in_flight_requests)),
+        route("sys/loggers", &[Read], Access::Token, on_node(read_log_levels)).lenient(),
+        route("sys/loggers", &[Update], Access::Token, on_node(set_log_level)),
+        route("sys/loggers", &[Delete], Access::Token, on_node(reset_log_level)),
+        route("sys/loggers/*", &[Read], Access::Token, on_node(read_log_levels)).lenient(),
+        route("sys/loggers/*", &[Update], Access::Token, on_node(set_log_level)),
+        route("sys/loggers/*", &[Delete], Access::Token, on_node(reset_log_level)),
+        route("sys/internal/ui/namespaces", &[Read], Access::OptionalToken, reads(namespaces)),
+        route("sys/internal/specs/openapi", &[Read], Access::OptionalToken, reads(openapi_document)),
+        route("sys/replication/status", &[Read], Access::Public, on_node(replication_status)),
+        route("sys/leases", &[Read], Access::Sudo, on_node(irrevocable_leases)).lenient(),
+        route("sys/leases/count", &[Read], Access::Token, on_node(irrevocable_leases)).lenient(),
+    ]
+}
+
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(default)]
+struct MetricsFields {
+    /// prometheus for its text format. The default is JSON.
+    format: String,
+}
+
+#[derive(Deserialize, JsonSchema)]
+struct LevelFields {
+    /// The log level: trace, debug, info, warn or error.
+    level: Option<String>,
+}
+
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(default)]
+struct LeaseTypeFields {
+    /// Type of the leases. Only irrevocable is supported.
+    r#type: String,
+}
+
+async fn host_info(_: NodeCall<'_>, _: NoFields) -> Result<ResponseBody, ApiError> {
+    Ok(ResponseBody::data(host::info()))
+}
+
+async fn configuration(call: NodeCall<'_>, _: NoFields) -> Result<ResponseBody, ApiError> {
+    Ok(ResponseBody::data(call.core.settings.sanitized.clone()))
+}
+
+async fn in_flight_requests(call: NodeCall<'_>, _: NoFields) -> Result<ResponseBody, ApiError> {
+    Ok(ResponseBody::Raw(go_json::to_string(&call.core.in_flight.to_json())))
+}
+
+fn namespaces(_: &Call<'_>, _: NoFields, _: &mut Transaction) -> Result<ResponseBody, ApiError> {
+    Ok(ResponseBody::data(Map::from_iter([("keys".to_owned(), json!([""]))])))
+}
+
+async fn replication_status(_: NodeCall<'_>, _: NoFields) -> Result<ResponseBody, ApiError> {
+    Ok(ResponseBody::data(Map::from_iter([("mode".to_owned(), "disabled".into())])))
+}
 
 /// Leases that cannot be revoked. There are none, because no lease depends on another system.
-const IRREVOCABLE_LEASES: Action = Action::Node(|_, request, _| {
-    ready(match Fields(&request.data).text_or_empty("type") {
-        Ok(lease_type) if lease_type == "irrevocable" => Ok(ResponseBody::data(Map::from_iter([
-            ("counts".to_owned(), json!({})),
-            ("lease_count".to_owned(), 0.into()),
-        ]))),
-        Ok(_) => Err(ApiError::NotFound),
-        Err(error) => Err(error),
-    })
-});
+async fn irrevocable_leases(_: NodeCall<'_>, fields: LeaseTypeFields) -> Result<ResponseBody, ApiError> {
+    if fields.r#type != "irrevocable" {
+        return Err(ApiError::NotFound);
+    }
+    let data = [("counts".to_owned(), json!({})), ("lease_count".to_owned(), 0.into())];
+    Ok(ResponseBody::data(Map::from_iter(data)))
+}
+
+/// Handles `sys/metrics` on a listener that serves metrics without a token.
+pub(in crate::core) fn public_metrics(call: NodeCall<'_>) -> HandlerFuture<'_> {
+    Box::pin(async move { metrics(call.core, call.request.fields()?) })
+}
 
 /// Returns the metrics of this node, as JSON or in the text format of Prometheus.
-pub(in crate::core) fn metrics(core: &Core, request: &Request) -> Result<ResponseBody, ApiError> {
-    match Fields(&request.data).text_or_empty("format")?.as_str() {
+fn metrics(core: &Core, fields: MetricsFields) -> Result<ResponseBody, ApiError> {
+    match fields.format.as_str() {
         "" => Ok(ResponseBody::Raw(core.node.metrics_json())),
         "prometheus" => Ok(ResponseBody::Text {
             content_type: "text/plain; version=0.0.4; charset=utf-8".to_owned(),
@@ -118,70 +126,64 @@ pub(in crate::core) fn metrics(core: &Core, request: &Request) -> Result<Respons
     }
 }
 
-impl Core {
-    fn ha_status(&self) -> Result<ResponseBody, ApiError> {
-        let mut nodes = self.node.ha_nodes()?;
-        nodes.sort_by(|a, b| a.api_address.cmp(&b.api_address));
-        let nodes: Value = nodes
-            .into_iter()
-            .map(|node| {
-                json!({
-                    "active_node": node.active,
-                    "api_address": node.api_address,
-                    "clock_skew_ms": 0,
-                    "cluster_address": node.cluster_address,
-                    "echo_duration_ms": 0,
-                    "hostname": node.name,
-                    "last_echo": node.last_echo_ms.map(rfc3339),
-                    "log_engine": node.log_engine.as_str(),
-                    "replication_primary_canary_age_ms": 0,
-                    "upgrade_version": node.version,
-                    "version": node.version,
-                })
+fn ha_status(call: &Call<'_>, _: NoFields, _: &mut Transaction) -> Result<ResponseBody, ApiError> {
+    let mut nodes = call.core.node.ha_nodes()?;
+    nodes.sort_by(|a, b| a.api_address.cmp(&b.api_address));
+    let nodes: Value = nodes
+        .into_iter()
+        .map(|node| {
+            json!({
+                "active_node": node.active,
+                "api_address": node.api_address,
+                "clock_skew_ms": 0,
+                "cluster_address": node.cluster_address,
+                "echo_duration_ms": 0,
+                "hostname": node.name,
+                "last_echo": node.last_echo_ms.map(rfc3339),
+                "log_engine": node.log_engine.as_str(),
+                "replication_primary_canary_age_ms": 0,
+                "upgrade_version": node.version,
+                "version": node.version,
             })
-            .collect();
-        Ok(ResponseBody::data_and_top_level(Map::from_iter([("nodes".to_owned(), nodes)])))
-    }
+        })
+        .collect();
+    Ok(ResponseBody::data_and_top_level(Map::from_iter([("nodes".to_owned(), nodes)])))
+}
 
-    /// `sys/loggers`: the log levels of this node. They are not replicated.
-    fn loggers(&self, request: &Request) -> Result<ResponseBody, ApiError> {
-        let (operation, fields) = (request.operation, Fields(&request.data));
-        let name = request.path.as_str().strip_prefix("sys/loggers/").unwrap_or_default();
-        let name = Some(name).filter(|name| !name.is_empty());
-        let levels = self.node.log_levels();
-        if let Some(name) = name
-            && !levels.iter().any(|(known, _)| known == name)
-        {
-            return Err(match operation {
-                Operation::Read => ApiError::NotFound,
-                _ => ApiError::invalid("logger not found; GET sys/loggers lists them"),
-            });
-        }
-        match operation {
-            Operation::Read => {
-                let shown = levels.into_iter().filter(|(known, _)| name.is_none_or(|name| name == known));
-                Ok(ResponseBody::data(shown.map(|(name, level)| (name, Value::from(level))).collect()))
-            }
-            Operation::Update => {
-                let level = fields.text("level")?.ok_or_else(|| ApiError::invalid("level is required"))?;
-                if level.is_empty() {
-                    return Err(ApiError::invalid("level is empty"));
-                }
-                self.node.set_log_level(name, Some(&level)).map_err(|_| {
-                    ApiError::invalid("invalid level provided: use trace, debug, info, warn or error")
-                })?;
-                Ok(ResponseBody::NoContent)
-            }
-            Operation::Delete => {
-                let reset = self.node.set_log_level(name, None);
-                reset.map(|()| ResponseBody::NoContent).map_err(ApiError::invalid)
-            }
-            _ => Err(ApiError::UnsupportedOperation { authenticated: true }),
-        }
+/// Returns the logger in the path of a request. `None` for all loggers.
+fn logger_name(call: NodeCall<'_>) -> Result<Option<&str>, ApiError> {
+    let Some(name) = call.request.path.as_str().strip_prefix("sys/loggers/") else { return Ok(None) };
+    match call.core.node.log_levels().iter().any(|(known, _)| known == name) {
+        true => Ok(Some(name)),
+        false if call.request.operation == Read => Err(ApiError::NotFound),
+        false => Err(ApiError::invalid("logger not found; GET sys/loggers lists them")),
     }
 }
 
-fn version_history(call: &Call<'_>, _: &mut Transaction) -> Result<ResponseBody, ApiError> {
+/// Responds with the log levels of this node. They are not replicated.
+async fn read_log_levels(call: NodeCall<'_>, _: NoFields) -> Result<ResponseBody, ApiError> {
+    let (name, levels) = (logger_name(call)?, call.core.node.log_levels());
+    let shown = levels.into_iter().filter(|(known, _)| name.is_none_or(|name| name == known));
+    Ok(ResponseBody::data(shown.map(|(name, level)| (name, Value::from(level))).collect()))
+}
+
+async fn set_log_level(call: NodeCall<'_>, fields: LevelFields) -> Result<ResponseBody, ApiError> {
+    let name = logger_name(call)?;
+    let level = fields.level.ok_or_else(|| ApiError::invalid("level is required"))?;
+    if level.is_empty() {
+        return Err(ApiError::invalid("level is empty"));
+    }
+    let set = call.core.node.set_log_level(name, Some(&level));
+    set.map_err(|_| ApiError::invalid("invalid level provided: use trace, debug, info, warn or error"))?;
+    Ok(ResponseBody::NoContent)
+}
+
+async fn reset_log_level(call: NodeCall<'_>, _: NoFields) -> Result<ResponseBody, ApiError> {
+    call.core.node.set_log_level(logger_name(call)?, None).map_err(ApiError::invalid)?;
+    Ok(ResponseBody::NoContent)
+}
+
+fn version_history(call: &Call<'_>, _: NoFields, _: &mut Transaction) -> Result<ResponseBody, ApiError> {
     let installed_ms = call.core.node.key_status().ok_or(ApiError::Sealed)?.first_installed_ms;
     let info = json!({ VERSION: {
         "build_date": BUILD_DATE,
@@ -195,19 +197,25 @@ fn version_history(call: &Call<'_>, _: &mut Transaction) -> Result<ResponseBody,
 }
 
 /// Handles `path-help`: describes a path and the paths below it.
-pub(in crate::core) fn help(call: &Call<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+pub(in crate::core) fn help(
+    call: &Call<'_>,
+    _: NoFields,
+    txn: &mut Transaction,
+) -> Result<ResponseBody, ApiError> {
     let path = call.request.path.as_str();
     let trimmed = path.trim_end_matches('/');
-    let mut routes: Vec<_> = shown().filter(|route| helps(route.path, trimmed)).collect();
-    routes.sort_by_key(|route| route.path);
-    let mut document = openapi(Some(trimmed));
+    let mut routes: Vec<Route> = shown().filter(|route| helps(route.path, trimmed)).collect();
+    // A path comes before the `*` that matches it, too.
+    routes.sort_by_cached_key(|route| route.path.replace('*', "~"));
+    let mut document = Document::default();
+    document.add("", &routes);
     let text = if routes.is_empty() {
         let table = call.core.mounts.table(&call.unsealed.barrier, txn)?;
         let (mount, rest) = table.route(path).ok_or_else(|| ApiError::NoRoute(path.to_owned()))?;
         if mount.path == "sys/" && !rest.is_empty() {
             return Err(catalog::missing_path(path));
         }
-        add_mount(&mut document, mount);
+        document.add(&mount.path, registry::routes(mount));
         format!(
             "Request:        {trimmed}\nMount:          {} ({})\n\n{}",
             mount.path,
@@ -215,20 +223,15 @@ pub(in crate::core) fn help(call: &Call<'_>, txn: &mut Transaction) -> Result<Re
             registry::help(mount, rest)
         )
     } else {
-        let lines = routes.iter().map(|route| {
-            let operations: Vec<&str> = route.operations.iter().map(|op| op.name()).collect();
-            format!("    /{}\n        {}\n", route.path, operations.join(", "))
-        });
-        format!("Request:        {trimmed}\n\n## PATHS\n\n{}", lines.collect::<String>())
+        format!("Request:        {trimmed}\n\n{}", framework::help::text(&routes, "/", trimmed))
     };
-    let document = json!({ "help": text, "openapi": document, "see_also": null });
+    let document = json!({ "help": text, "openapi": document.into_json(VERSION), "see_also": null });
     Ok(ResponseBody::Raw(go_json::to_string(&document)))
 }
 
 /// Whether a route belongs in the help about `path`: it is the route of the path, or a route below
 /// the path.
 fn helps(pattern: &str, path: &str) -> bool {
-    let pattern = pattern.trim_end_matches('/');
     match pattern.strip_suffix("/*") {
         Some(prefix)
             if path == prefix || path.strip_prefix(prefix).is_some_and(|rest| rest.starts_with('/')) =>
@@ -241,36 +244,73 @@ fn helps(pattern: &str, path: &str) -> bool {
 
 /// Responds with the OpenAPI document. As in Vault, it lists the paths of a mount only for callers
 /// that can use the mount.
-fn openapi_document(call: &Call<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn openapi_document(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
     /// The document for callers without a token. Creating it for each of them would let anyone keep
     /// the processor busy.
-    static WITHOUT_MOUNTS: LazyLock<String> = LazyLock::new(|| go_json::to_string(&openapi(None)));
+    static WITHOUT_MOUNTS: LazyLock<String> =
+        LazyLock::new(|| go_json::to_string(&own_document().into_json(VERSION)));
     let Some(acl) = call.core.acl_of(call.caller, call.unsealed, txn)? else {
         return Ok(ResponseBody::Raw(WITHOUT_MOUNTS.clone()));
     };
-    let mut document = openapi(None);
+    let mut document = own_document();
     let table = call.core.mounts.table(&call.unsealed.barrier, txn)?;
     for mount in table.mounts.iter().filter(|mount| acl.may_permit_below(&mount.path)) {
-        add_mount(&mut document, mount);
+        document.add(&mount.path, registry::routes(mount));
     }
-    Ok(ResponseBody::Raw(go_json::to_string(&document)))
+    Ok(ResponseBody::Raw(go_json::to_string(&document.into_json(VERSION))))
 }
 
-/// Adds the paths of a mount to an OpenAPI document.
-fn add_mount(document: &mut Value, mount: &MountEntry) {
-    let mut added = framework::openapi::Document::default();
-    added.add(&mount.path, registry::routes(mount));
-    for (path, description) in added.into_json(VERSION)["paths"].as_object().cloned().unwrap_or_default() {
-        document["paths"][path] = description;
-    }
-}
-
-/// The OpenAPI document of all routes, or of those in the help about a path.
-fn openapi(about: Option<&str>) -> Value {
-    openapi::document(shown().filter(|route| about.is_none_or(|path| helps(route.path, path))))
+/// The OpenAPI document of the vault's own endpoints.
+fn own_document() -> Document {
+    let mut document = Document::default();
+    document.add("", &shown().collect::<Vec<_>>());
+    document
 }
 
 /// All routes for clients.
-fn shown() -> impl Iterator<Item = &'static Route> {
-    routes::all().filter(|route| route.access != Access::ClusterMember)
+fn shown() -> impl Iterator<Item = Route> {
+    routes::all().copied().filter(|route| route.access != Access::ClusterMember)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+    use crate::logical::request::Operation;
+
+    #[test]
+    fn every_operation_of_the_table_is_described_once() {
+        let document = own_document().into_json(VERSION);
+        let paths = document["paths"].as_object().unwrap();
+        for route in shown() {
+            let name = format!("/{}", route.path.replace('*', "{path}"));
+            for operation in route.operations {
+                let method = match operation {
+                    Operation::Read | Operation::List => "get",
+                    Operation::Update => "post",
+                    Operation::Patch => "patch",
+                    Operation::Delete => "delete",
+                    Operation::Help => continue,
+                };
+                assert!(paths[&name][method]["operationId"].is_string(), "{name} {operation:?}");
+            }
+            assert_eq!(name.contains("{path}"), paths[&name]["parameters"].is_array(), "{name}");
+        }
+        let methods = paths.values().flat_map(|path| path.as_object().unwrap().values());
+        let ids: Vec<&str> = methods.filter_map(|method| method["operationId"].as_str()).collect();
+        assert_eq!(ids.iter().collect::<BTreeSet<_>>().len(), ids.len());
+    }
+
+    #[test]
+    fn marks_say_who_may_ask_and_what_is_listed() {
+        let paths = own_document().into_json(VERSION)["paths"].clone();
+        assert_eq!(paths["/sys/rotate"]["x-vault-sudo"], true);
+        assert_eq!(paths["/sys/health"]["x-vault-unauthenticated"], true);
+        assert_eq!(paths["/sys/mounts"].get("x-vault-sudo"), None);
+        assert_eq!(paths["/sys/policies/acl"]["get"]["parameters"][0]["required"], true);
+        assert_eq!(paths["/sys/policy"]["get"]["parameters"][0]["required"], false);
+        assert_eq!(paths["/sys/mounts"]["get"].get("parameters"), None);
+        assert!(paths["/sys/rotate"]["post"]["requestBody"].is_object());
+    }
 }

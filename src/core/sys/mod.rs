@@ -10,7 +10,6 @@ mod host;
 pub(super) mod info;
 pub(super) mod mount_settings;
 pub(super) mod mounts;
-mod openapi;
 pub mod seal;
 pub(super) mod status;
 pub(super) mod tools;

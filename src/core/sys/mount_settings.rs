@@ -3,24 +3,97 @@
 
 use std::collections::BTreeMap;
 
+use schemars::JsonSchema;
+use serde::Deserialize;
 use serde_json::{Map, Value};
 
 use crate::{
     core::registry,
-    logical::{error::ApiError, fields::Fields},
+    framework::lockout::LockoutFields,
+    logical::{
+        error::ApiError,
+        fields::{Nullable, Pairs, Seconds, Ttl, parse_value},
+    },
     state::mounts::{LeaseLimits, MountEntry, MountTable, PLUGIN_VERSION, TRIM_SLASHES, is_reserved},
 };
 
-/// Settings that are lists of names. Only those for audit devices have an effect. The others permit
-/// features that no engine has, such as managed keys.
-const NAME_LISTS: [&str; 6] = [
-    "allowed_managed_keys",
-    "delegated_auth_accessors",
-    "audit_non_hmac_request_keys",
-    "audit_non_hmac_response_keys",
-    "passthrough_request_headers",
-    "allowed_response_headers",
-];
+/// The fields of a new mount. A tune reads `description` and `options`, too.
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct MountFields {
+    /// Type of the secrets engine or auth method, such as kv.
+    r#type: String,
+    /// Former name of type.
+    plugin_name: String,
+    /// Description of the mount.
+    description: Option<String>,
+    /// Options of the engine, such as the version of a kv mount.
+    options: Nullable<Pairs>,
+    /// Stored and shown, without an effect.
+    local: bool,
+    /// Stored and shown, without an effect.
+    seal_wrap: bool,
+    /// Stored and shown, without an effect.
+    external_entropy_access: bool,
+    /// The settings of a new mount. They are the same as those of a tune.
+    pub config: Option<TuneFields>,
+}
+
+/// The settings that a tune changes, and the `config` of a new mount.
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct TuneFields {
+    /// Default TTL of leases, or "system" for that of the server.
+    #[schemars(with = "Option<Ttl>")]
+    default_lease_ttl: Option<Value>,
+    /// Maximum TTL of leases, or "system" for that of the server.
+    #[schemars(with = "Option<Ttl>")]
+    max_lease_ttl: Option<Value>,
+    /// Stored with a new mount and shown, without an effect.
+    force_no_cache: bool,
+    /// unauth shows the mount to clients without a token. hidden does not.
+    listing_visibility: Option<String>,
+    /// Type of an auth method's tokens: service, batch, default-service or default-batch.
+    token_type: String,
+    /// If true, a slash at the end of the path of a write is ignored.
+    trim_request_trailing_slashes: Option<bool>,
+    /// When an auth method locks a user out.
+    pub user_lockout_config: Option<LockoutFields>,
+    /// Version of the plugin. Only that of the built-in one is accepted.
+    plugin_version: String,
+    /// Key for identity tokens. Only "default" is accepted.
+    identity_token_key: String,
+    /// Fields of requests that audit devices record in plaintext.
+    audit_non_hmac_request_keys: Option<Vec<String>>,
+    /// Fields of responses that audit devices record in plaintext.
+    audit_non_hmac_response_keys: Option<Vec<String>>,
+    /// Stored and shown, without an effect.
+    passthrough_request_headers: Option<Vec<String>>,
+    /// Stored and shown, without an effect.
+    allowed_response_headers: Option<Vec<String>>,
+    /// Stored and shown, without an effect.
+    allowed_managed_keys: Option<Vec<String>>,
+    /// Stored and shown, without an effect.
+    delegated_auth_accessors: Option<Vec<String>>,
+}
+
+impl MountFields {
+    /// Returns the type of a new mount, or an error if the client sent none.
+    pub fn requested_type(&self) -> Result<&str, ApiError> {
+        let sent = [&self.r#type, &self.plugin_name].into_iter().find(|sent| !sent.is_empty());
+        sent.map(String::as_str)
+            .ok_or_else(|| ApiError::invalid("backend type must be specified as a string"))
+    }
+
+    /// Vault shows an empty map if the options are missing, and null if they are null.
+    fn options(&self) -> Option<BTreeMap<String, String>> {
+        match &self.options {
+            Nullable::Absent => Some(BTreeMap::new()),
+            Nullable::Null => None,
+            Nullable::Value(options) => Some(options.0.clone()),
+        }
+    }
+}
 
 const NO_VERSIONS: &str = "secrets engine of this type does not support versioning";
 
@@ -28,12 +101,11 @@ const NO_VERSIONS: &str = "secrets engine of this type does not support versioni
 ///
 /// # Errors
 /// [`ApiError::Invalid`] for an unknown type or an invalid setting.
-pub fn new_mount(path: &str, data: &Map<String, Value>) -> Result<MountEntry, ApiError> {
-    let fields = Fields(data);
-    let requested = requested_type(&fields)?;
-    let mut options = fields.pairs("options")?;
+pub fn new_mount(path: &str, fields: &MountFields) -> Result<MountEntry, ApiError> {
+    let requested = fields.requested_type()?;
+    let mut options = fields.options();
     let version = options.as_ref().and_then(|options| options.get("version").cloned());
-    let (engine, type_name) = match requested.as_str() {
+    let (engine, type_name) = match requested {
         "kv" | "kv-v1" | "kv-v2" => {
             let version = requested.strip_prefix("kv-v").map(str::to_owned).or(version);
             if let Some(version) = &version {
@@ -57,7 +129,7 @@ pub fn new_mount(path: &str, data: &Map<String, Value>) -> Result<MountEntry, Ap
         }
     };
     let mount = MountEntry::new(path, engine, type_name, "");
-    with_settings(mount, &fields, options)
+    with_settings(mount, fields, options)
 }
 
 /// Creates an auth method mount from the body of `POST sys/auth/<path>`.
@@ -66,15 +138,14 @@ pub fn new_mount(path: &str, data: &Map<String, Value>) -> Result<MountEntry, Ap
 ///
 /// # Errors
 /// [`ApiError::Invalid`] for an unknown type or an invalid setting.
-pub fn new_auth_mount(path: &str, data: &Map<String, Value>) -> Result<MountEntry, ApiError> {
-    let fields = Fields(data);
-    let requested = requested_type(&fields)?;
-    let name = registry::auth_method_by_type(&requested)?.description().name;
-    let options = fields.text_map("options")?;
+pub fn new_auth_mount(path: &str, fields: &MountFields) -> Result<MountEntry, ApiError> {
+    let requested = fields.requested_type()?;
+    let name = registry::auth_method_by_type(requested)?.description().name;
+    let options = fields.options();
     if options.as_ref().is_some_and(|options| options.contains_key("version")) {
         return Err(ApiError::invalid(format!("auth method \"{name}\" does not allow setting a version")));
     }
-    with_settings(auth_mount(path, name), &fields, options)
+    with_settings(auth_mount(path, name), fields, options)
 }
 
 /// Creates an auth method mount with default settings. `name` is the type of the method.
@@ -82,41 +153,28 @@ pub fn auth_mount(path: &str, name: &str) -> MountEntry {
     MountEntry::new(path, name, name, "")
 }
 
-fn requested_type(fields: &Fields<'_>) -> Result<String, ApiError> {
-    let mut requested = fields.text_or_empty("type")?;
-    if requested.is_empty() {
-        requested = fields.text_or_empty("plugin_name")?;
-    }
-    match requested.is_empty() {
-        true => Err(ApiError::invalid("backend type must be specified as a string")),
-        false => Ok(requested),
-    }
-}
-
 fn with_settings(
     mut mount: MountEntry,
-    fields: &Fields<'_>,
+    fields: &MountFields,
     options: Option<BTreeMap<String, String>>,
 ) -> Result<MountEntry, ApiError> {
-    // Vault shows an empty map if the options are missing, and null if they are null.
-    mount.options = options.or_else(|| (!fields.0.contains_key("options")).then(BTreeMap::new));
-    mount.description = fields.text_or_empty("description")?;
-    mount.local = fields.flag("local")?.unwrap_or(false);
-    mount.seal_wrap = fields.flag("seal_wrap")?.unwrap_or(false);
-    mount.external_entropy_access = fields.flag("external_entropy_access")?.unwrap_or(false);
-    let Some(config) = fields.object("config")?.map(Fields) else { return Ok(mount) };
-    check_identity_token_key(&config)?;
-    check_plugin_version(&mount, &config)?;
-    mount.default_lease_ttl_s = lease_ttl(&config, "default_lease_ttl")?;
-    mount.max_lease_ttl_s = lease_ttl(&config, "max_lease_ttl")?;
+    mount.options = options;
+    mount.description = fields.description.clone().unwrap_or_default();
+    mount.local = fields.local;
+    mount.seal_wrap = fields.seal_wrap;
+    mount.external_entropy_access = fields.external_entropy_access;
+    let Some(config) = &fields.config else { return Ok(mount) };
+    check_identity_token_key(config)?;
+    check_plugin_version(&mount, config)?;
+    set_lease_ttls(&mut mount, config)?;
     if mount.max_lease_ttl_s > 0 && mount.default_lease_ttl_s > mount.max_lease_ttl_s {
         return Err(ApiError::invalid("given default lease TTL greater than given max lease TTL"));
     }
-    mount.force_no_cache = config.flag("force_no_cache")?.unwrap_or(false);
-    if let Some(token_type) = token_type(&config)?.filter(|_| mount.is_auth()) {
+    mount.force_no_cache = config.force_no_cache;
+    if let Some(token_type) = token_type(config)?.filter(|_| mount.is_auth()) {
         mount.token_type = token_type;
     }
-    set_lists_and_visibility(&mut mount, &config)?;
+    set_lists_and_visibility(&mut mount, config)?;
     Ok(mount)
 }
 
@@ -128,7 +186,8 @@ fn with_settings(
 pub fn tune(
     table: &mut MountTable,
     path: &str,
-    data: &Map<String, Value>,
+    fields: &MountFields,
+    settings: &TuneFields,
     now_ms: u64,
 ) -> Result<(), ApiError> {
     if !path.starts_with("auth/") && is_reserved(path, false) {
@@ -137,35 +196,27 @@ pub fn tune(
     let mount = table.mounts.iter_mut().find(|mount| mount.path == path);
     let mount = mount
         .ok_or_else(|| ApiError::invalid(format!("tune of path \"{path}\" failed: no mount entry found")))?;
-    let fields = Fields(data);
-    check_plugin_version(mount, &fields)?;
-    check_identity_token_key(&fields)?;
-    // The CLI sends all settings. An empty text means no change.
-    let is_given = |name: &str| fields.value(name).is_some_and(|value| value.as_str() != Some(""));
-    if is_given("default_lease_ttl") {
-        mount.default_lease_ttl_s = lease_ttl(&fields, "default_lease_ttl")?;
-    }
-    if is_given("max_lease_ttl") {
-        mount.max_lease_ttl_s = lease_ttl(&fields, "max_lease_ttl")?;
-    }
+    check_plugin_version(mount, settings)?;
+    check_identity_token_key(settings)?;
+    set_lease_ttls(mount, settings)?;
     let (default_s, max_s) = (mount.default_lease_ttl_s, mount.max_lease_ttl_s);
     if max_s > 0 && default_s > max_s {
         return Err(ApiError::invalid(format!(
             "backend max lease TTL of {max_s} would be less than backend default lease TTL of {default_s}"
         )));
     }
-    if let Some(description) = fields.text("description")? {
-        mount.description = description;
+    if let Some(description) = &fields.description {
+        mount.description.clone_from(description);
     }
-    tune_token_type(mount, &fields)?;
-    set_lists_and_visibility(mount, &fields)?;
-    match fields.pairs("options")? {
-        Some(options) => tune_options(mount, options, now_ms),
-        None => Ok(()),
+    tune_token_type(mount, settings)?;
+    set_lists_and_visibility(mount, settings)?;
+    match &fields.options {
+        Nullable::Value(options) => tune_options(mount, options.0.clone(), now_ms),
+        Nullable::Absent | Nullable::Null => Ok(()),
     }
 }
 
-fn tune_token_type(mount: &mut MountEntry, fields: &Fields<'_>) -> Result<(), ApiError> {
+fn tune_token_type(mount: &mut MountEntry, fields: &TuneFields) -> Result<(), ApiError> {
     // Clients send back the type that they have read.
     let Some(token_type) = token_type(fields)?.filter(|sent| *sent != mount.token_type) else {
         return Ok(());
@@ -226,8 +277,8 @@ pub fn tuned_json(mount: &MountEntry, server_limits: LeaseLimits) -> Map<String,
     data
 }
 
-fn check_identity_token_key(fields: &Fields<'_>) -> Result<(), ApiError> {
-    match fields.text_or_empty("identity_token_key")?.as_str() {
+fn check_identity_token_key(fields: &TuneFields) -> Result<(), ApiError> {
+    match fields.identity_token_key.as_str() {
         "" | "default" => Ok(()),
         _ => Err(ApiError::invalid("identity_token_key names a key that does not exist")),
     }
@@ -235,8 +286,8 @@ fn check_identity_token_key(fields: &Fields<'_>) -> Result<(), ApiError> {
 
 /// Refuses any version but that of the built-in engine. A client that selects a version must not
 /// get another one.
-fn check_plugin_version(mount: &MountEntry, fields: &Fields<'_>) -> Result<(), ApiError> {
-    match fields.text_or_empty("plugin_version")?.as_str() {
+fn check_plugin_version(mount: &MountEntry, fields: &TuneFields) -> Result<(), ApiError> {
+    match fields.plugin_version.as_str() {
         "" | PLUGIN_VERSION => Ok(()),
         _ => {
             let kind = if mount.is_auth() { "auth" } else { "secrets" };
@@ -246,40 +297,54 @@ fn check_plugin_version(mount: &MountEntry, fields: &Fields<'_>) -> Result<(), A
     }
 }
 
-/// A lease duration in seconds. `"system"` and no value are 0, which stands for the server's.
-fn lease_ttl(fields: &Fields<'_>, name: &str) -> Result<u64, ApiError> {
-    if fields.value(name).and_then(Value::as_str) == Some("system") {
-        return Ok(0);
+/// Sets the lease durations. `"system"` is stored as 0, which stands for the server's.
+fn set_lease_ttls(mount: &mut MountEntry, fields: &TuneFields) -> Result<(), ApiError> {
+    for (name, sent, ttl_s) in [
+        ("default_lease_ttl", &fields.default_lease_ttl, &mut mount.default_lease_ttl_s),
+        ("max_lease_ttl", &fields.max_lease_ttl, &mut mount.max_lease_ttl_s),
+    ] {
+        // The CLI sends all settings. An empty text means no change.
+        let Some(sent) = sent.as_ref().filter(|sent| *sent != "") else { continue };
+        let Seconds(seconds) = if sent == "system" { Seconds(0) } else { parse_value(name, sent)? };
+        *ttl_s = u64::try_from(seconds).map_err(|_| ApiError::invalid("ttl must be positive"))?;
     }
-    let seconds = fields.duration_s(name)?.unwrap_or(0);
-    u64::try_from(seconds).map_err(|_| ApiError::invalid("ttl must be positive"))
+    Ok(())
 }
 
-fn token_type(fields: &Fields<'_>) -> Result<Option<String>, ApiError> {
-    let sent = fields.text("token_type")?.filter(|sent| !sent.is_empty());
-    match sent.as_deref() {
-        None | Some("service" | "batch" | "default-service" | "default-batch") => Ok(sent),
-        Some(_) => Err(ApiError::invalid("invalid value for 'token_type'")),
+fn token_type(fields: &TuneFields) -> Result<Option<String>, ApiError> {
+    match fields.token_type.as_str() {
+        "" => Ok(None),
+        "service" | "batch" | "default-service" | "default-batch" => Ok(Some(fields.token_type.clone())),
+        _ => Err(ApiError::invalid("invalid value for 'token_type'")),
     }
 }
 
-fn set_lists_and_visibility(mount: &mut MountEntry, fields: &Fields<'_>) -> Result<(), ApiError> {
-    match fields.text("listing_visibility")? {
+fn set_lists_and_visibility(mount: &mut MountEntry, fields: &TuneFields) -> Result<(), ApiError> {
+    match fields.listing_visibility.clone() {
         None => {}
         Some(sent) if matches!(sent.as_str(), "" | "unauth" | "hidden") => mount.listing_visibility = sent,
         Some(_) => {
             return Err(ApiError::invalid("invalid value for \"listing_visibility\": use unauth or hidden"));
         }
     }
-    match fields.flag(TRIM_SLASHES)? {
+    match fields.trim_request_trailing_slashes {
         Some(true) => drop(mount.name_lists.insert(TRIM_SLASHES.to_owned(), Vec::new())),
         Some(false) => drop(mount.name_lists.remove(TRIM_SLASHES)),
         None => {}
     }
-    for name in NAME_LISTS {
-        match fields.texts(name)? {
+    // Only the lists for audit devices have an effect. The others permit features that no engine
+    // has, such as managed keys.
+    for (name, sent) in [
+        ("audit_non_hmac_request_keys", &fields.audit_non_hmac_request_keys),
+        ("audit_non_hmac_response_keys", &fields.audit_non_hmac_response_keys),
+        ("passthrough_request_headers", &fields.passthrough_request_headers),
+        ("allowed_response_headers", &fields.allowed_response_headers),
+        ("allowed_managed_keys", &fields.allowed_managed_keys),
+        ("delegated_auth_accessors", &fields.delegated_auth_accessors),
+    ] {
+        match sent {
             Some(names) if names.is_empty() => drop(mount.name_lists.remove(name)),
-            Some(names) => drop(mount.name_lists.insert(name.to_owned(), names)),
+            Some(names) => drop(mount.name_lists.insert(name.to_owned(), names.clone())),
             None => {}
         }
     }
@@ -289,14 +354,15 @@ fn set_lists_and_visibility(mount: &mut MountEntry, fields: &Fields<'_>) -> Resu
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::logical::response::text_to_map;
+    use crate::logical::{fields::parse, response::text_to_map};
 
     fn mount(path: &str, body: &str) -> Result<MountEntry, ApiError> {
-        new_mount(path, &text_to_map(body).unwrap())
+        new_mount(path, &parse(&text_to_map(body).unwrap())?)
     }
 
     fn tune(table: &mut MountTable, path: &str, body: &str) -> Result<(), ApiError> {
-        super::tune(table, path, &text_to_map(body).unwrap(), 5)
+        let (fields, settings) = parse(&text_to_map(body).unwrap())?;
+        super::tune(table, path, &fields, &settings, 5)
     }
 
     fn table() -> MountTable {

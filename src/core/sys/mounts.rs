@@ -3,28 +3,30 @@
 
 use std::sync::Arc;
 
+use schemars::JsonSchema;
+use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
-use super::mount_settings;
+use super::mount_settings::{self, MountFields, TuneFields};
 use crate::{
     config::LockoutConfig,
     core::{
         Core,
         pipeline::{
             authorization::{Audited, Caller},
-            route::{Access, Action, Call, FieldType, FieldTypes, Route, route},
+            route::{Access, Call, Route, reads, route, writes},
         },
         registry,
     },
-    framework::{MountView, lockout},
+    framework::{
+        MountView,
+        lockout::{self, LockoutFields},
+    },
     lease::{restore_method, revoke_below, revoke_method},
     logical::{
         error::ApiError,
-        fields::Fields,
-        request::{
-            Operation::{self, Delete, Read, Update},
-            Request,
-        },
+        fields::NoFields,
+        request::Operation::{Delete, Read, Update},
         response::ResponseBody,
         time::rfc3339,
         uuid,
@@ -41,119 +43,194 @@ use crate::{
 
 const AUTH: &str = "auth/";
 
-const MOUNT_FIELDS: FieldTypes = &[
-    (
-        FieldType::String,
-        &[
-            "type",
-            "plugin_name",
-            "description",
-            "default_lease_ttl",
-            "max_lease_ttl",
-            "listing_visibility",
-            "token_type",
-        ],
-    ),
-    (FieldType::Boolean, &["local", "seal_wrap", "external_entropy_access", "trim_request_trailing_slashes"]),
-    (FieldType::Object, &["config", "options", "user_lockout_config"]),
-    (
-        FieldType::Array,
-        &[
-            "audit_non_hmac_request_keys",
-            "audit_non_hmac_response_keys",
-            "passthrough_request_headers",
-            "allowed_response_headers",
-            "allowed_managed_keys",
-            "delegated_auth_accessors",
-        ],
-    ),
-];
-
 /// The endpoints for mounts and locked users, such as `sys/mounts`.
-pub(in crate::core) const ROUTES: &[Route] = &[
-    route("sys/mounts", &[Read], Access::Token, Action::Read(list_engines)).only_fields(&[]),
-    route("sys/mounts/*", &[Read], Access::Token, Action::Read(engine)).only_fields(&[]),
-    route("sys/mounts/*", &[Update, Delete], Access::Token, Action::Write(engine)).fields(MOUNT_FIELDS),
-    route("sys/auth", &[Read], Access::Token, Action::Read(list_auth_methods)).only_fields(&[]),
-    route("sys/auth/*", &[Read], Access::Sudo, Action::Read(auth_method)).only_fields(&[]),
-    route("sys/auth/*", &[Update, Delete], Access::Sudo, Action::Write(auth_method)).fields(MOUNT_FIELDS),
-    route("sys/removed-mounts", &[Read], Access::Sudo, Action::Read(removed_mounts)),
-    route("sys/removed-mounts/restore", &[Update], Access::Sudo, Action::Write(removed_mounts))
-        .fields(&[(FieldType::String, &["mount", "to"])]),
-    route("sys/removed-mounts/*", &[Delete], Access::Sudo, Action::Write(removed_mounts)),
-    route("sys/locked-users", &[Read], Access::Token, Action::Read(locked_users)),
-    route("sys/locked-users/*", &[Update], Access::Token, Action::Write(locked_users)),
-    route("sys/remount", &[Update], Access::Sudo, Action::Write(|call, txn| remount(&call.fields(), txn)))
-        .only_fields(&[(FieldType::String, &["from", "to"])]),
-    route(
-        "sys/remount/status/*",
-        &[Read],
-        Access::Token,
-        Action::Read(|call, txn| remount_status(call.path_below("sys/remount/status"), txn)),
-    )
-    .only_fields(&[]),
-    route(
-        "sys/internal/ui/mounts",
-        &[Read],
-        Access::OptionalToken,
-        Action::Read(|call, txn| call.core.visible_mounts(call.caller, call.unsealed, txn)),
-    )
-    .only_fields(&[]),
-    route(
-        "sys/internal/ui/mounts/*",
-        &[Read],
-        Access::OptionalToken,
-        Action::Read(|call, txn| {
-            let path = call.path_below("sys/internal/ui/mounts");
-            call.core.visible_mount(call.caller, path, call.unsealed, txn)
-        }),
-    )
-    .only_fields(&[]),
-];
+pub(in crate::core) fn routes() -> Vec<Route> {
+    vec![
+        route("sys/mounts", &[Read], Access::Token, reads(list_engines)),
+        route("sys/mounts/*", &[Read], Access::Token, reads(read_mount)),
+        route("sys/mounts/*", &[Update], Access::Token, writes(write_mount)),
+        route("sys/mounts/*", &[Delete], Access::Token, writes(disable_mount)),
+        route("sys/auth", &[Read], Access::Token, reads(list_auth_methods)),
+        route("sys/auth/*", &[Read], Access::Sudo, reads(read_mount)),
+        route("sys/auth/*", &[Update], Access::Sudo, writes(write_mount)),
+        route("sys/auth/*", &[Delete], Access::Sudo, writes(disable_mount)),
+        route("sys/removed-mounts", &[Read], Access::Sudo, reads(list_removed)).lenient(),
+        route("sys/removed-mounts/restore", &[Update], Access::Sudo, writes(restore_removed)).lenient(),
+        route("sys/removed-mounts/*", &[Delete], Access::Sudo, writes(delete_removed)),
+        route("sys/locked-users", &[Read], Access::Token, reads(locked_users)).lenient(),
+        route("sys/locked-users/*", &[Update], Access::Token, writes(unlock_user)),
+        route("sys/remount", &[Update], Access::Sudo, writes(remount)),
+        route("sys/remount/status/*", &[Read], Access::Token, reads(remount_status)),
+        route("sys/internal/ui/mounts", &[Read], Access::OptionalToken, reads(visible_mounts)),
+        route("sys/internal/ui/mounts/*", &[Read], Access::OptionalToken, reads(visible_mount)),
+    ]
+}
 
-fn list_engines(call: &Call<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(default)]
+struct DisableFields {
+    /// If true, the mount and its data are deleted at once. They cannot be restored.
+    force: bool,
+}
+
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(default)]
+struct RestoreFields {
+    /// Former path of the removed mount, or its id.
+    mount: String,
+    /// New path of the mount. The default is its former path.
+    to: String,
+}
+
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(default)]
+struct RemountFields {
+    /// Current path of the mount.
+    from: String,
+    /// New path of the mount.
+    to: String,
+}
+
+fn list_engines(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
     let table = call.core.mounts.table(&call.unsealed.barrier, txn)?;
     let shown = table.secrets_engines().map(|mount| (mount.path.clone(), mount.to_json()));
     Ok(ResponseBody::data_and_top_level(shown.collect()))
 }
 
-fn list_auth_methods(call: &Call<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn list_auth_methods(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
     let table = call.core.mounts.table(&call.unsealed.barrier, txn)?;
     let shown = table.auth_methods().map(|mount| (below_auth(mount).to_owned(), mount.to_json()));
     Ok(ResponseBody::data_and_top_level(shown.collect()))
 }
 
-/// `sys/mounts/<path>` and `sys/mounts/<path>/tune`.
-fn engine(call: &Call<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
-    let Call { core, request, unsealed, .. } = *call;
-    let path = call.path_below("sys/mounts");
-    if let Some(method) = path.strip_prefix(AUTH) {
+/// Returns the path of the mount that a request is about, and whether `/tune` follows it.
+fn named_mount(call: &Call<'_>) -> Result<(String, bool), ApiError> {
+    let below = call.path_below("sys/mounts");
+    let (prefix, name) = match below.strip_prefix(AUTH) {
         // `sys/auth` needs `sudo` to enable or disable an auth method. `sys/mounts` does not.
-        return match request.operation == Operation::Read || method.ends_with("/tune") {
-            true => core.auth_mount(method, request, unsealed, txn),
-            false => Err(ApiError::invalid("auth methods are enabled and disabled at sys/auth")),
+        Some(name) if call.request.operation != Read && !name.ends_with("/tune") => {
+            return Err(ApiError::invalid("auth methods are enabled and disabled at sys/auth"));
+        }
+        Some(name) => (AUTH, name),
+        None if below.is_empty() => (AUTH, call.path_below("sys/auth")),
+        None => ("", below),
+    };
+    let tuned = name.strip_suffix("/tune");
+    Ok((format!("{prefix}{}/", tuned.unwrap_or(name)), tuned.is_some()))
+}
+
+/// Whether a request enables or disables an auth method, and not a secrets engine.
+fn is_for_auth(call: &Call<'_>) -> bool {
+    !call.path_below("sys/auth").is_empty()
+}
+
+fn read_mount(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+    let (path, is_tune) = named_mount(call)?;
+    let table = call.core.mounts.table(&call.unsealed.barrier, txn)?;
+    let mount = table.at(&path).ok_or_else(|| {
+        ApiError::invalid(match path.strip_prefix(AUTH) {
+            _ if is_tune => format!("cannot fetch sysview for path \"{path}\""),
+            Some(name) if !name.is_empty() => format!("No auth engine at {name}"),
+            _ => format!("No secret engine mount at {path}"),
+        })
+    })?;
+    if !is_tune {
+        return shown(mount.to_json());
+    }
+    let mut shown = mount_settings::tuned_json(mount, call.core.lease_limits());
+    if has_lockout(mount) {
+        shown.extend(LockoutConfig::fields(&mut MountView::new(mount, call.unsealed, txn))?);
+    }
+    Ok(ResponseBody::data_and_top_level(shown))
+}
+
+/// Enables or tunes a secrets engine or an auth method.
+fn write_mount(
+    call: &Call<'_>,
+    (fields, settings): (MountFields, TuneFields),
+    txn: &mut Transaction,
+) -> Result<ResponseBody, ApiError> {
+    let (path, is_tune) = named_mount(call)?;
+    let mut table = MountTable::load(txn)?;
+    if is_tune {
+        mount_settings::tune(&mut table, &path, &fields, &settings, txn.now_ms())?;
+        table.at(&path).map_or(Ok(()), |mount| tune_lockout(call, mount, &settings, txn))?;
+    } else {
+        // Vault checks that there is a type, then the path, then the other fields.
+        fields.requested_type()?;
+        table.check_free(&path, is_for_auth(call))?;
+        let mount = match is_for_auth(call) {
+            true => mount_settings::new_auth_mount(&path, &fields)?,
+            false => mount_settings::new_mount(&path, &fields)?,
         };
+        registry::check_feature_level(&mount, txn.feature_level())?;
+        if let Some(config) = fields.config.as_ref().filter(|_| is_for_auth(call)) {
+            tune_lockout(call, &mount, config, txn)?;
+        }
+        table.enable(mount)?;
     }
-    match path.strip_suffix("/tune") {
-        Some(path) => core.tune(&format!("{path}/"), request, unsealed, txn),
-        None => core.mount(&format!("{path}/"), request, unsealed, txn),
-    }
+    table.store(txn)?;
+    Ok(ResponseBody::NoContent)
 }
 
-/// `sys/auth/<path>` and `sys/auth/<path>/tune`.
-fn auth_method(call: &Call<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
-    call.core.auth_mount(call.path_below("sys/auth"), call.request, call.unsealed, txn)
+fn disable_mount(
+    call: &Call<'_>,
+    fields: DisableFields,
+    txn: &mut Transaction,
+) -> Result<ResponseBody, ApiError> {
+    let (path, is_tune) = named_mount(call)?;
+    if is_tune {
+        return Err(ApiError::UnsupportedOperation { authenticated: true });
+    }
+    if path == "auth/token/" {
+        return Err(ApiError::invalid("token credential backend cannot be disabled"));
+    }
+    let mut table = MountTable::load(txn)?;
+    let id = table.at(&path).map(|mount| mount.id);
+    if table.disable(&path, fields.force, txn.now_ms())? {
+        table.store(txn)?;
+        if is_for_auth(call) {
+            request_recount(txn)?;
+            id.map_or(Ok(()), |method| revoke_method(method, txn))?;
+        }
+    }
+    Ok(ResponseBody::NoContent)
 }
 
-/// `sys/locked-users`, and `<accessor>/unlock/<name>` below it.
-fn locked_users(call: &Call<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+/// Changes the setting `user_lockout_config`.
+fn tune_lockout(
+    call: &Call<'_>,
+    mount: &MountEntry,
+    settings: &TuneFields,
+    txn: &mut Transaction,
+) -> Result<(), ApiError> {
+    let sent = settings.user_lockout_config.as_ref().filter(|sent| **sent != LockoutFields::default());
+    let Some(sent) = sent else { return Ok(()) };
+    if !has_lockout(mount) {
+        return Err(ApiError::invalid(format!(
+            "tuning of user lockout configuration for auth type \"{}\" not allowed",
+            mount.type_name
+        )));
+    }
+    let server = call.core.settings.user_lockouts.of(&mount.engine);
+    LockoutConfig::tune(sent, server, &mut MountView::new(mount, call.unsealed, txn))
+}
+
+fn locked_users(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+    let table = call.core.mounts.table(&call.unsealed.barrier, txn)?;
+    let mounts = table.auth_methods().filter(|mount| has_lockout(mount));
+    Ok(ResponseBody::data(lockout::locked_users(
+        mounts,
+        &call.core.settings.user_lockouts,
+        call.unsealed,
+        txn,
+    )?))
+}
+
+/// `sys/locked-users/<accessor>/unlock/<name>`.
+fn unlock_user(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
     let below = call.path_below("sys/locked-users");
     let table = call.core.mounts.table(&call.unsealed.barrier, txn)?;
-    if below.is_empty() {
-        let mounts = table.auth_methods().filter(|mount| has_lockout(mount));
-        let shown = lockout::locked_users(mounts, &call.core.settings.user_lockouts, call.unsealed, txn)?;
-        return Ok(ResponseBody::data(shown));
-    }
     let Some((accessor, name)) = below.split_once("/unlock/") else {
         return Err(ApiError::UnsupportedPath { authenticated: true });
     };
@@ -164,192 +241,12 @@ fn locked_users(call: &Call<'_>, txn: &mut Transaction) -> Result<ResponseBody, 
 }
 
 impl Core {
-    fn mount(
-        &self,
-        path: &str,
-        request: &Request,
-        unsealed: &Unsealed,
-        txn: &mut Transaction,
-    ) -> Result<ResponseBody, ApiError> {
-        match request.operation {
-            Operation::Read => {
-                let table = self.mounts.table(&unsealed.barrier, txn)?;
-                let mount = table
-                    .at(path)
-                    .ok_or_else(|| ApiError::invalid(format!("No secret engine mount at {path}")))?;
-                shown(mount.to_json())
-            }
-            Operation::Update => {
-                let mut table = MountTable::load(txn)?;
-                if names_type(&request.data) {
-                    table.check_free(path, false)?;
-                }
-                let mount = mount_settings::new_mount(path, &request.data)?;
-                registry::check_feature_level(&mount, txn.feature_level())?;
-                table.enable(mount)?;
-                table.store(txn)?;
-                Ok(ResponseBody::NoContent)
-            }
-            Operation::Delete => {
-                let mut table = MountTable::load(txn)?;
-                let gone = Fields(&request.data).flag("force")?.unwrap_or(false);
-                if table.disable(path, gone, txn.now_ms())? {
-                    table.store(txn)?;
-                }
-                Ok(ResponseBody::NoContent)
-            }
-            _ => Err(ApiError::UnsupportedOperation { authenticated: true }),
-        }
-    }
-
-    fn tune(
-        &self,
-        path: &str,
-        request: &Request,
-        unsealed: &Unsealed,
-        txn: &mut Transaction,
-    ) -> Result<ResponseBody, ApiError> {
-        match request.operation {
-            Operation::Read => {
-                let table = self.mounts.table(&unsealed.barrier, txn)?;
-                let mount = table
-                    .at(path)
-                    .ok_or_else(|| ApiError::invalid(format!("cannot fetch sysview for path \"{path}\"")))?;
-                let mut shown = mount_settings::tuned_json(mount, self.lease_limits());
-                if has_lockout(mount) {
-                    shown.extend(LockoutConfig::fields(&mut MountView::new(mount, unsealed, txn))?);
-                }
-                Ok(ResponseBody::data_and_top_level(shown))
-            }
-            Operation::Update => {
-                let mut table = MountTable::load(txn)?;
-                mount_settings::tune(&mut table, path, &request.data, txn.now_ms())?;
-                if let (Some(mount), Some(sent)) =
-                    (table.at(path), Fields(&request.data).object("user_lockout_config")?)
-                {
-                    self.tune_lockout(mount, &Fields(sent), unsealed, txn)?;
-                }
-                table.store(txn)?;
-                Ok(ResponseBody::NoContent)
-            }
-            _ => Err(ApiError::UnsupportedOperation { authenticated: true }),
-        }
-    }
-
-    /// Handles a request about an auth method. `path` is the path below `auth/`.
-    fn auth_mount(
-        &self,
-        path: &str,
-        request: &Request,
-        unsealed: &Unsealed,
-        txn: &mut Transaction,
-    ) -> Result<ResponseBody, ApiError> {
-        let (path, tune) = path.strip_suffix("/tune").map_or((path, false), |path| (path, true));
-        let (short, path) = (format!("{path}/"), format!("{AUTH}{path}/"));
-        match (request.operation, tune) {
-            (_, true) => self.tune(&path, request, unsealed, txn),
-            (Operation::Read, false) => {
-                let table = self.mounts.table(&unsealed.barrier, txn)?;
-                let mount =
-                    table.at(&path).ok_or_else(|| ApiError::invalid(format!("No auth engine at {short}")))?;
-                shown(mount.to_json())
-            }
-            (Operation::Update, false) => {
-                let mut table = MountTable::load(txn)?;
-                if names_type(&request.data) {
-                    table.check_free(&path, true)?;
-                }
-                let mount = mount_settings::new_auth_mount(&path, &request.data)?;
-                registry::check_feature_level(&mount, txn.feature_level())?;
-                let config = Fields(&request.data).object("config")?;
-                if let Some(sent) =
-                    config.map_or(Ok(None), |config| Fields(config).object("user_lockout_config"))?
-                {
-                    self.tune_lockout(&mount, &Fields(sent), unsealed, txn)?;
-                }
-                table.enable(mount)?;
-                table.store(txn)?;
-                Ok(ResponseBody::NoContent)
-            }
-            (Operation::Delete, false) if short == "token/" => {
-                Err(ApiError::invalid("token credential backend cannot be disabled"))
-            }
-            (Operation::Delete, false) => {
-                let mut table = MountTable::load(txn)?;
-                let gone = Fields(&request.data).flag("force")?.unwrap_or(false);
-                let method = table.at(&path).map(|mount| mount.id);
-                if table.disable(&path, gone, txn.now_ms())? {
-                    table.store(txn)?;
-                    request_recount(txn)?;
-                    method.map_or(Ok(()), |method| revoke_method(method, txn))?;
-                }
-                Ok(ResponseBody::NoContent)
-            }
-            _ => Err(ApiError::UnsupportedOperation { authenticated: true }),
-        }
-    }
-
-    /// Changes the setting `user_lockout_config`.
-    fn tune_lockout(
-        &self,
-        mount: &MountEntry,
-        sent: &Fields<'_>,
-        unsealed: &Unsealed,
-        txn: &mut Transaction,
-    ) -> Result<(), ApiError> {
-        match has_lockout(mount) {
-            _ if sent.0.is_empty() => Ok(()),
-            true => {
-                let server = self.settings.user_lockouts.of(&mount.engine);
-                LockoutConfig::tune(sent, server, &mut MountView::new(mount, unsealed, txn))
-            }
-            false => Err(ApiError::invalid(format!(
-                "tuning of user lockout configuration for auth type \"{}\" not allowed",
-                mount.type_name
-            ))),
-        }
-    }
-
     /// A mount with its effective lease times instead of the configured ones.
     fn effective_json(&self, mount: &MountEntry) -> Value {
         let (mut shown, limits) = (mount.to_json(), mount.lease_limits(self.lease_limits()));
         shown["config"]["default_lease_ttl"] = limits.default_s.into();
         shown["config"]["max_lease_ttl"] = limits.max_s.into();
         shown
-    }
-
-    fn visible_mounts(
-        &self,
-        audited: &Audited,
-        unsealed: &Unsealed,
-        txn: &mut Transaction,
-    ) -> Result<ResponseBody, ApiError> {
-        let acl = self.acl_of(audited, unsealed, txn)?;
-        let table = self.mounts.table(&unsealed.barrier, txn)?;
-        let mut secret = Map::new();
-        let mut auth = Map::new();
-        for mount in &table.mounts {
-            let (shown, path) = match mount.is_auth() {
-                true => (&mut auth, below_auth(mount)),
-                false => (&mut secret, mount.path.as_str()),
-            };
-            if let Some(acl) = &acl {
-                if acl.may_permit_below(&mount.path) {
-                    shown.insert(path.to_owned(), self.effective_json(mount));
-                }
-            } else if mount.listing_visibility == "unauth" {
-                // Clients without a token get only what a login page needs.
-                let full = mount.to_json();
-                let few = json!({
-                    "description": full["description"], "options": full["options"], "type": full["type"],
-                });
-                shown.insert(path.to_owned(), few);
-            }
-        }
-        Ok(ResponseBody::data(Map::from_iter([
-            ("auth".to_owned(), Value::Object(auth)),
-            ("secret".to_owned(), Value::Object(secret)),
-        ])))
     }
 
     /// Returns the merged policies of the caller. `None` without a token.
@@ -364,30 +261,55 @@ impl Core {
             Caller::Anonymous => Ok(None),
         }
     }
+}
 
-    fn visible_mount(
-        &self,
-        audited: &Audited,
-        path: &str,
-        unsealed: &Unsealed,
-        txn: &mut Transaction,
-    ) -> Result<ResponseBody, ApiError> {
-        let table = self.mounts.table(&unsealed.barrier, txn)?;
-        // A client that may use any path of the mount may see the mount.
-        let acl = self.acl_of(audited, unsealed, txn)?.ok_or_else(ApiError::unauthenticated)?;
-        let mount =
-            table.route(path).map(|(mount, _)| mount).filter(|mount| acl.may_permit_below(&mount.path));
-        let Some((mount, Value::Object(mut data))) = mount.map(|mount| (mount, self.effective_json(mount)))
-        else {
-            let path = format!("{path}/");
-            return Err(ApiError::Forbidden(format!(
-                "preflight capability check returned 403, please ensure client's policies grant access to \
-                 path \"{path}\""
-            )));
+fn visible_mounts(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+    let Call { core, caller, unsealed, .. } = *call;
+    let acl = core.acl_of(caller, unsealed, txn)?;
+    let table = core.mounts.table(&unsealed.barrier, txn)?;
+    let mut secret = Map::new();
+    let mut auth = Map::new();
+    for mount in &table.mounts {
+        let (shown, path) = match mount.is_auth() {
+            true => (&mut auth, below_auth(mount)),
+            false => (&mut secret, mount.path.as_str()),
         };
-        data.insert("path".to_owned(), mount.path.clone().into());
-        Ok(ResponseBody::data(data))
+        if let Some(acl) = &acl {
+            if acl.may_permit_below(&mount.path) {
+                shown.insert(path.to_owned(), core.effective_json(mount));
+            }
+        } else if mount.listing_visibility == "unauth" {
+            // Clients without a token get only what a login page needs.
+            let full = mount.to_json();
+            let few = json!({
+                "description": full["description"], "options": full["options"], "type": full["type"],
+            });
+            shown.insert(path.to_owned(), few);
+        }
     }
+    Ok(ResponseBody::data(Map::from_iter([
+        ("auth".to_owned(), Value::Object(auth)),
+        ("secret".to_owned(), Value::Object(secret)),
+    ])))
+}
+
+fn visible_mount(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+    let Call { core, caller, unsealed, .. } = *call;
+    let path = call.path_below("sys/internal/ui/mounts");
+    let table = core.mounts.table(&unsealed.barrier, txn)?;
+    // A client that may use any path of the mount may see the mount.
+    let acl = core.acl_of(caller, unsealed, txn)?.ok_or_else(ApiError::unauthenticated)?;
+    let mount = table.route(path).map(|(mount, _)| mount).filter(|mount| acl.may_permit_below(&mount.path));
+    let Some((mount, Value::Object(mut data))) = mount.map(|mount| (mount, core.effective_json(mount)))
+    else {
+        let path = format!("{path}/");
+        return Err(ApiError::Forbidden(format!(
+            "preflight capability check returned 403, please ensure client's policies grant access to \
+                 path \"{path}\""
+        )));
+    };
+    data.insert("path".to_owned(), mount.path.clone().into());
+    Ok(ResponseBody::data(data))
 }
 
 fn has_lockout(mount: &MountEntry) -> bool {
@@ -395,9 +317,8 @@ fn has_lockout(mount: &MountEntry) -> bool {
 }
 
 /// Moves a mount. A record keeps the result for `sys/remount/status`.
-fn remount(fields: &Fields<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
-    let mount_path = |name: &str| -> Result<String, ApiError> {
-        let sent = fields.text_or_empty(name)?;
+fn remount(_: &Call<'_>, fields: RemountFields, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+    let mount_path = |name: &str, sent: &str| -> Result<String, ApiError> {
         let text = sent.trim_matches('/');
         if text.is_empty() {
             return Err(ApiError::invalid(format!("no {name} provided: both from and to must be given")));
@@ -407,7 +328,7 @@ fn remount(fields: &Fields<'_>, txn: &mut Transaction) -> Result<ResponseBody, A
             .map(|path| path.as_str().to_owned())
             .map_err(|error| ApiError::invalid(format!("'{name}': {error}")))
     };
-    let (from, to) = (mount_path("from")?, mount_path("to")?);
+    let (from, to) = (mount_path("from", &fields.from)?, mount_path("to", &fields.to)?);
     let mut table = MountTable::load(txn)?;
     table.remount(&from, &to)?;
     table.store(txn)?;
@@ -426,7 +347,8 @@ fn remount(fields: &Fields<'_>, txn: &mut Transaction) -> Result<ResponseBody, A
     Ok(ResponseBody::data_and_top_level(Map::from_iter([("migration_id".to_owned(), id.into())])))
 }
 
-fn remount_status(id: &str, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn remount_status(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+    let id = call.path_below("sys/remount/status");
     let found = MountMove::load_all(txn)?.into_iter().find(|made| made.id == id).ok_or(ApiError::NotFound)?;
     let info = json!({ "source_mount": found.from, "status": "success", "target_mount": found.to });
     Ok(ResponseBody::data(Map::from_iter([
@@ -442,11 +364,6 @@ fn shown(value: Value) -> Result<ResponseBody, ApiError> {
     }
 }
 
-/// Whether a request for a new mount names its type. Vault checks this before the path.
-fn names_type(data: &Map<String, Value>) -> bool {
-    ["type", "plugin_name"].iter().any(|name| data.get(*name).is_some_and(|value| value != ""))
-}
-
 fn as_mount_path(path: &str) -> String {
     format!("{}/", path.trim_end_matches('/'))
 }
@@ -457,43 +374,44 @@ fn below_auth(mount: &MountEntry) -> &str {
 }
 
 /// `sys/removed-mounts`: disabled mounts that can be restored.
-fn removed_mounts(call: &Call<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
-    let below = call.path_below("sys/removed-mounts");
+fn list_removed(_: &Call<'_>, _: NoFields, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+    let table = MountTable::load(txn)?;
+    let shown = table.disabled.iter().map(|disabled| {
+        let until_ms = disabled.disabled_ms.saturating_add(DISABLED_RETENTION_MS);
+        let info = json!({
+            "description": disabled.mount.description,
+            "path": disabled.mount.path,
+            "removed_time": rfc3339(disabled.disabled_ms),
+            "restorable_until": rfc3339(until_ms),
+            "type": disabled.mount.type_name,
+        });
+        (disabled.mount.id.to_string(), info)
+    });
+    Ok(ResponseBody::data(shown.collect()))
+}
+
+fn restore_removed(
+    _: &Call<'_>,
+    fields: RestoreFields,
+    txn: &mut Transaction,
+) -> Result<ResponseBody, ApiError> {
     let mut table = MountTable::load(txn)?;
-    let fields = call.fields();
-    match (below, call.request.operation) {
-        ("", _) => {
-            let shown = table.disabled.iter().map(|disabled| {
-                let until_ms = disabled.disabled_ms.saturating_add(DISABLED_RETENTION_MS);
-                let info = json!({
-                    "description": disabled.mount.description,
-                    "path": disabled.mount.path,
-                    "removed_time": rfc3339(disabled.disabled_ms),
-                    "restorable_until": rfc3339(until_ms),
-                    "type": disabled.mount.type_name,
-                });
-                (disabled.mount.id.to_string(), info)
-            });
-            Ok(ResponseBody::data(shown.collect()))
-        }
-        ("restore", Operation::Update) => {
-            let which = as_mount_path(&fields.text_or_empty("mount")?);
-            let to = fields.text("to")?.filter(|to| !to.is_empty()).map(|to| as_mount_path(&to));
-            let path = table.restore(&which, to.as_deref())?;
-            table.store(txn)?;
-            if path.starts_with(AUTH) {
-                let method = table.at(&path).map(|mount| mount.id);
-                method.map_or(Ok(()), |method| restore_method(method, txn))?;
-                request_recount(txn)?;
-            }
-            Ok(ResponseBody::data(Map::from_iter([("path".to_owned(), path.into())])))
-        }
-        (id, Operation::Delete) => {
-            if table.delete_disabled(id) {
-                table.store(txn)?;
-            }
-            Ok(ResponseBody::NoContent)
-        }
-        _ => Err(ApiError::UnsupportedOperation { authenticated: true }),
+    let which = as_mount_path(&fields.mount);
+    let to = (!fields.to.is_empty()).then(|| as_mount_path(&fields.to));
+    let path = table.restore(&which, to.as_deref())?;
+    table.store(txn)?;
+    if path.starts_with(AUTH) {
+        let method = table.at(&path).map(|mount| mount.id);
+        method.map_or(Ok(()), |method| restore_method(method, txn))?;
+        request_recount(txn)?;
     }
+    Ok(ResponseBody::data(Map::from_iter([("path".to_owned(), path.into())])))
+}
+
+fn delete_removed(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+    let mut table = MountTable::load(txn)?;
+    if table.delete_disabled(call.path_below("sys/removed-mounts")) {
+        table.store(txn)?;
+    }
+    Ok(ResponseBody::NoContent)
 }

@@ -1,31 +1,53 @@
 //! `sys/tools`: random bytes and hashes.
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use schemars::JsonSchema;
+use serde::Deserialize;
 use serde_json::{Map, Value};
 use sha2::Digest;
 use zeroize::Zeroizing;
 
 use crate::{
-    core::pipeline::route::{Access, Action, FieldType, FieldTypes, Route, route},
-    logical::{error::ApiError, fields::Fields, request::Operation::Update, response::ResponseBody},
-    secret::fill_random,
+    core::pipeline::route::{Access, Route, reads, route},
+    logical::{error::ApiError, request::Operation::Update, response::ResponseBody},
+    secret::{SecretString, fill_random},
 };
 
-// These are reads although they take a body: any node runs them, and their responses can be
-// wrapped.
-const RANDOM: Action = Action::Read(|call, _| random(call.path_below("sys/tools/random"), &call.fields()));
-const HASH: Action = Action::Read(|call, _| hash(call.path_below("sys/tools/hash"), &call.fields()));
-const RANDOM_FIELDS: FieldTypes =
-    &[(FieldType::Integer, &["bytes"]), (FieldType::String, &["format", "source"])];
-const HASH_FIELDS: FieldTypes = &[(FieldType::String, &["input", "algorithm", "format"])];
-
 /// The endpoints below `sys/tools`.
-pub(in crate::core) const ROUTES: &[Route] = &[
-    route("sys/tools/random", &[Update], Access::Token, RANDOM).only_fields(RANDOM_FIELDS),
-    route("sys/tools/random/*", &[Update], Access::Token, RANDOM).only_fields(RANDOM_FIELDS),
-    route("sys/tools/hash", &[Update], Access::Token, HASH).only_fields(HASH_FIELDS),
-    route("sys/tools/hash/*", &[Update], Access::Token, HASH).only_fields(HASH_FIELDS),
-];
+pub(in crate::core) fn routes() -> Vec<Route> {
+    // These are reads although they take a body: any node runs them, and their responses can be
+    // wrapped.
+    let random = reads(|call, fields, _| random(call.path_below("sys/tools/random"), fields));
+    let hash = reads(|call, fields, _| hash(call.path_below("sys/tools/hash"), fields));
+    vec![
+        route("sys/tools/random", &[Update], Access::Token, random),
+        route("sys/tools/random/*", &[Update], Access::Token, random),
+        route("sys/tools/hash", &[Update], Access::Token, hash),
+        route("sys/tools/hash/*", &[Update], Access::Token, hash),
+    ]
+}
+
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(default)]
+struct RandomFields {
+    /// Number of bytes, unless the path has it. The default is 32.
+    bytes: Option<u64>,
+    /// Encoding of the result: base64 (the default) or hex.
+    format: String,
+    /// platform, seal or all. Each of them is the generator of the operating system.
+    source: String,
+}
+
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(default)]
+struct HashFields {
+    /// The data, in base64.
+    input: SecretString,
+    /// sha2-256 (the default) or another size of sha2 or sha3, unless the path has it.
+    algorithm: String,
+    /// Encoding of the result: hex (the default) or base64.
+    format: String,
+}
 
 /// Maximum number of random bytes per request, as in Vault.
 const MAX_RANDOM_BYTES: u64 = 128 * 1024;
@@ -37,7 +59,7 @@ const DEFAULT_RANDOM_BYTES: u64 = 32;
 ///
 /// # Errors
 /// [`ApiError::Invalid`] for an invalid count, source or format.
-fn random(below: &str, fields: &Fields<'_>) -> Result<ResponseBody, ApiError> {
+fn random(below: &str, fields: RandomFields) -> Result<ResponseBody, ApiError> {
     let not_a_count = || ApiError::invalid("error parsing url-set byte count: not a number");
     let (source, count) = match below.split_once('/') {
         Some((source, count)) => (Some(source.to_owned()), Some(count.parse().map_err(|_| not_a_count())?)),
@@ -48,15 +70,8 @@ fn random(below: &str, fields: &Fields<'_>) -> Result<ResponseBody, ApiError> {
             Err(_) => return Err(not_a_count()),
         },
     };
-    let count = match count {
-        Some(count) => count,
-        None if fields.value("bytes").is_some() => fields.count("bytes")?,
-        None => DEFAULT_RANDOM_BYTES,
-    };
-    let source = match source {
-        Some(source) => source,
-        None => fields.text_or_empty("source")?,
-    };
+    let count = count.or(fields.bytes).unwrap_or(DEFAULT_RANDOM_BYTES);
+    let source = source.unwrap_or(fields.source);
     if !source.is_empty() && !SOURCES.contains(&source.as_str()) {
         return Err(ApiError::invalid("unsupported entropy source; use platform, seal or all"));
     }
@@ -68,7 +83,7 @@ fn random(below: &str, fields: &Fields<'_>) -> Result<ResponseBody, ApiError> {
     }
     let mut bytes = Zeroizing::new(vec![0; usize::try_from(count).unwrap_or(0)]);
     fill_random(&mut bytes);
-    let text = match fields.text_or_empty("format")?.as_str() {
+    let text = match fields.format.as_str() {
         "" | "base64" => STANDARD.encode(&*bytes),
         "hex" => hex::encode(&*bytes),
         _ => return Err(ApiError::invalid("unsupported encoding format; must be \"hex\" or \"base64\"")),
@@ -84,17 +99,13 @@ const SOURCES: [&str; 3] = ["platform", "seal", "all"];
 ///
 /// # Errors
 /// [`ApiError::Invalid`] for an unknown algorithm or an input that is not base64.
-fn hash(below: &str, fields: &Fields<'_>) -> Result<ResponseBody, ApiError> {
-    let algorithm = match below {
-        "" => fields.text_or_empty("algorithm")?,
-        named => named.to_owned(),
-    };
-    let input = Zeroizing::new(fields.text_or_empty("input")?);
+fn hash(below: &str, fields: HashFields) -> Result<ResponseBody, ApiError> {
+    let algorithm = if below.is_empty() { fields.algorithm.as_str() } else { below };
     let input = STANDARD
-        .decode(input.as_bytes())
+        .decode(fields.input.expose())
         .map(Zeroizing::new)
         .map_err(|_| ApiError::invalid("unable to decode input as base64"))?;
-    let digest = match algorithm.as_str() {
+    let digest = match algorithm {
         "" | "sha2-256" => sha2::Sha256::digest(&*input).to_vec(),
         "sha2-224" => sha2::Sha224::digest(&*input).to_vec(),
         "sha2-384" => sha2::Sha384::digest(&*input).to_vec(),
@@ -107,7 +118,7 @@ fn hash(below: &str, fields: &Fields<'_>) -> Result<ResponseBody, ApiError> {
             return Err(ApiError::invalid("unsupported algorithm; use sha2-256 or another of sha2 and sha3"));
         }
     };
-    let text = match fields.text_or_empty("format")?.as_str() {
+    let text = match fields.format.as_str() {
         "" | "hex" => hex::encode(digest),
         "base64" => STANDARD.encode(digest),
         _ => return Err(ApiError::invalid("unsupported encoding format; must be \"hex\" or \"base64\"")),
@@ -122,7 +133,7 @@ fn one(name: &str, text: String) -> ResponseBody {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::logical::response::text_to_map;
+    use crate::logical::{fields::parse, response::text_to_map};
 
     fn field(answer: Result<ResponseBody, ApiError>, name: &str) -> String {
         match answer {
@@ -132,7 +143,7 @@ mod tests {
     }
 
     fn draw(below: &str, body: &str) -> Result<ResponseBody, ApiError> {
-        random(below, &Fields(&text_to_map(body).unwrap()))
+        random(below, parse(&text_to_map(body).unwrap())?)
     }
 
     #[test]
@@ -174,11 +185,14 @@ mod tests {
             ("sha3-256", "YWJj", "3a985da74fe225b2045c172d6bd390bd855f086e3e9d525b46bfe24511431532"),
         ] {
             let body = text_to_map(&format!(r#"{{"input":"{input}"}}"#)).unwrap();
-            assert_eq!(field(hash(algorithm, &Fields(&body)), "sum"), sum, "{algorithm}");
+            assert_eq!(field(hash(algorithm, parse(&body).unwrap()), "sum"), sum, "{algorithm}");
         }
         let body = text_to_map(r#"{"input":"YWJj","algorithm":"md5"}"#).unwrap();
-        assert!(hash("", &Fields(&body)).is_err());
+        assert!(hash("", parse(&body).unwrap()).is_err());
         let body = text_to_map(r#"{"input":"%%%"}"#).unwrap();
-        assert_eq!(hash("", &Fields(&body)), Err(ApiError::invalid("unable to decode input as base64")));
+        assert_eq!(
+            hash("", parse(&body).unwrap()),
+            Err(ApiError::invalid("unable to decode input as base64"))
+        );
     }
 }

@@ -140,7 +140,7 @@ async fn mounts_respond_as_in_vault() {
 #[tokio::test]
 async fn only_public_routes_work_without_a_token() {
     let node = leader();
-    for route in routes::all().chain(&ENGINE_ROUTES) {
+    for route in routes::all().chain(ENGINE_ROUTES.iter()) {
         for operation in route.operations {
             if matches!(route.access, Access::Public | Access::OptionalToken) {
                 continue;
@@ -166,7 +166,7 @@ async fn only_public_routes_work_without_a_token() {
 #[tokio::test]
 async fn every_route_works_on_leader_standby_and_sealed_node() {
     let (leader, standby) = cluster();
-    for route in routes::all().chain(&ENGINE_ROUTES) {
+    for route in routes::all().chain(ENGINE_ROUTES.iter()) {
         for operation in route.operations {
             if matches!(route.path, "sys/seal" | "auth/token/revoke-self") {
                 continue;
@@ -191,7 +191,7 @@ async fn every_route_works_on_leader_standby_and_sealed_node() {
         }
     }
     *standby.node.unsealed.lock() = None;
-    for route in routes::all().chain(&ENGINE_ROUTES) {
+    for route in routes::all().chain(ENGINE_ROUTES.iter()) {
         for operation in route.operations {
             let path = route.path.replace('*', "nosuch/x");
             let sealed = standby.call(*operation, &path, "{}").await;

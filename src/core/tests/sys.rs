@@ -143,7 +143,7 @@ async fn help_describes_mounts_and_system_paths() {
     for (path, words) in [
         ("secret/", "subkeys/<path>"),
         ("secret/data/a", "subkeys/<path>"),
-        ("sys/mounts", "/sys/mounts/*"),
+        ("sys/mounts", "/sys/mounts/<path>"),
         ("sys", "/sys/health"),
     ] {
         let help = raw(node.call(Operation::Help, path, "{}").await);

@@ -11,7 +11,6 @@
 //! - A field with two names is two fields. Policies have to know such names: see `policy::param`.
 
 mod list;
-mod untyped;
 mod weak;
 
 #[cfg(test)]
@@ -25,7 +24,6 @@ use serde_json::{Map, Value};
 
 pub use self::{
     list::FieldList,
-    untyped::Fields,
     weak::{integer, parse_bool},
 };
 use super::{error::ApiError, request::Request};

@@ -71,7 +71,7 @@ fn body_for(route: &Route, method: &str) -> Value {
 
 fn visits() -> Vec<Visit> {
     let mut visits = Vec::new();
-    for route in routes::all().chain(&ENGINE_ROUTES) {
+    for route in routes::all().chain(ENGINE_ROUTES.iter()) {
         for method in route.operations.iter().filter_map(|operation| method(*operation)) {
             let path = match route.path {
                 "*" => "secret/data/walk".to_owned(),

@@ -8,6 +8,8 @@
 
 use std::sync::Arc;
 
+use schemars::JsonSchema;
+use serde::Deserialize;
 use serde_json::Map;
 
 use crate::{
@@ -16,24 +18,35 @@ use crate::{
     core::{
         Core,
         cluster_settings::ALLOW_LIST_PATH,
-        pipeline::route::{Access, Action, Call, FieldType, Route, route},
+        pipeline::route::{Access, Call, Route, reads, route, writes},
     },
     logical::{
         client_address::ip,
         error::ApiError,
-        fields::Fields,
-        request::Operation::{self, Delete, Read, Update},
+        fields::NoFields,
+        request::Operation::{Delete, Read, Update},
         response::ResponseBody,
     },
     state::transaction::Transaction,
 };
 
 /// The endpoint `sys/config/allow-list`.
-pub(in crate::core) const ROUTES: &[Route] = &[
-    route("sys/config/allow-list", &[Read], Access::Sudo, Action::Read(handle)),
-    route("sys/config/allow-list", &[Update, Delete], Access::Sudo, Action::Write(handle))
-        .fields(&[(FieldType::Array, &["client_authorized_addrs"]), (FieldType::Boolean, &["force"])]),
-];
+pub(in crate::core) fn routes() -> Vec<Route> {
+    vec![
+        route("sys/config/allow-list", &[Read], Access::Sudo, reads(read_list)).lenient(),
+        route("sys/config/allow-list", &[Update], Access::Sudo, writes(write_list)).lenient(),
+        route("sys/config/allow-list", &[Delete], Access::Sudo, writes(delete_list)),
+    ]
+}
+
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(default)]
+struct ListFields {
+    /// Addresses and ranges of the clients that may use the cluster. An empty list allows all.
+    client_authorized_addrs: Option<Vec<String>>,
+    /// If true, the list need not contain the address of this client.
+    force: bool,
+}
 
 /// The name of the field, which is also the key of a listener's list in the configuration.
 const FIELD: &str = "client_authorized_addrs";
@@ -70,40 +83,36 @@ impl Core {
     }
 }
 
-fn handle(call: &Call<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn read_list(_: &Call<'_>, _: NoFields, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+    let stored: Option<AllowList> = txn.load(&ALLOW_LIST_PATH)?;
+    let entries = stored.unwrap_or_default().entries();
+    Ok(ResponseBody::data_and_top_level(Map::from_iter([(FIELD.to_owned(), entries.into())])))
+}
+
+fn delete_list(_: &Call<'_>, _: NoFields, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+    txn.delete(MountId::VAULT, &ALLOW_LIST_PATH)?;
+    Ok(ResponseBody::NoContent)
+}
+
+fn write_list(call: &Call<'_>, fields: ListFields, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
     let Call { core, request, .. } = *call;
-    let fields = Fields(&request.data);
-    let list = match request.operation {
-        Operation::Read => {
-            let stored: Option<AllowList> = txn.load(&ALLOW_LIST_PATH)?;
-            let entries = stored.unwrap_or_default().entries();
-            return Ok(ResponseBody::data_and_top_level(Map::from_iter([(
-                FIELD.to_owned(),
-                entries.into(),
-            )])));
-        }
-        Operation::Delete => AllowList::default(),
-        _ => {
-            let entries = fields.texts(FIELD)?;
-            let entries = entries.ok_or_else(|| ApiError::invalid(format!("{FIELD} is missing")))?;
-            // The error does not repeat the invalid entry, because audit entries contain errors in
-            // plaintext.
-            AllowList::parse(&entries).map_err(|_| {
-                ApiError::invalid(format!(
-                    "{FIELD} takes up to {} addresses and ranges such as 10.0.0.0/8; to allow all clients, leave \
-                     the list empty",
-                    AllowList::MAX_ENTRIES
-                ))
-            })?
-        }
-    };
+    let entries = fields.client_authorized_addrs;
+    let entries = entries.ok_or_else(|| ApiError::invalid(format!("{FIELD} is missing")))?;
+    // The error does not repeat the invalid entry, because audit entries contain errors in
+    // plaintext.
+    let list = AllowList::parse(&entries).map_err(|_| {
+        ApiError::invalid(format!(
+            "{FIELD} takes up to {} addresses and ranges such as 10.0.0.0/8; to allow all clients, leave \
+             the list empty",
+            AllowList::MAX_ENTRIES
+        ))
+    })?;
     if list.is_empty() {
-        txn.delete(MountId::VAULT, &ALLOW_LIST_PATH)?;
-        return Ok(ResponseBody::NoContent);
+        return delete_list(call, NoFields, txn);
     }
     if let Some(own) = ip(&request.client_address)
         && !list.admits(own)
-        && !fields.flag("force")?.unwrap_or(false)
+        && !fields.force
     {
         return Err(ApiError::invalid(format!(
             "the list does not contain your address {own} and would lock you out: add the address, or set force=true"
@@ -119,7 +128,7 @@ mod tests {
     use crate::core::test_replica::{TestNode, cluster, request};
 
     async fn write(node: &TestNode, from: &str, data: &str) -> Result<ResponseBody, ApiError> {
-        let mut request = request(Operation::Update, "sys/config/allow-list", data);
+        let mut request = request(Update, "sys/config/allow-list", data);
         from.clone_into(&mut request.client_address);
         node.core.handle(request).await.result
     }

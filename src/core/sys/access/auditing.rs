@@ -5,18 +5,19 @@ use std::{sync::Arc, time::Instant};
 use serde_json::{Map, Value, json};
 
 use crate::{
-    audit::{self, AuditContext, PendingEntry},
+    audit::{AuditContext, PendingEntry, settings},
     core::{
         Core,
         pipeline::{
             authorization::{Caller, UncheckedCall},
             context::RequestContext,
-            route::{Access, Action, Call, FieldType, Route, route},
+            route::{Access, Route, reads, route, writes},
             routes,
         },
     },
     logical::{
         error::ApiError,
+        fields::NoFields,
         path::RequestPath,
         request::{
             Operation::{self, Delete, Read, Update},
@@ -30,60 +31,41 @@ use crate::{
 };
 
 /// The endpoints of audit devices, such as `sys/audit`.
-pub(in crate::core) const ROUTES: &[Route] = &[
-    route(
-        "sys/audit",
-        &[Read],
-        Access::Sudo,
-        Action::Read(|call, txn| audit::handle_devices(call.request, call.core.audit.allowed(), txn)),
-    ),
-    route(
-        "sys/audit/*",
-        &[Update, Delete],
-        Access::Sudo,
-        Action::Write(|call, txn| audit::handle_devices(call.request, call.core.audit.allowed(), txn)),
-    )
-    .fields(&[
-        (FieldType::String, &["type", "description"]),
-        (FieldType::Boolean, &["local"]),
-        (FieldType::Object, &["options"]),
-    ]),
-    route(
-        "sys/audit-hash/*",
-        &[Update],
-        Access::Token,
-        Action::Read(|call, txn| audit::handle_hash(call.request, txn)),
-    )
-    .fields(&[(FieldType::String, &["input"])]),
-    route(
-        "sys/audit-key/*",
-        &[Read],
-        Access::Sudo,
-        Action::Read(|call, txn| audit::handle_key(call.request, txn)),
-    ),
-    route(
-        HEADS_PATH,
-        &[Update],
-        Access::ClusterMember,
-        Action::Write(|call, txn| audit::save_heads(call.request, txn)),
-    ),
-    route("sys/config/auditing/request-headers", &[Read], Access::Sudo, Action::Read(request_headers)),
-    route("sys/config/auditing/request-headers/*", &[Read], Access::Sudo, Action::Read(request_headers)),
-    route(
-        "sys/config/auditing/request-headers/*",
-        &[Update, Delete],
-        Access::Sudo,
-        Action::Write(request_headers),
-    )
-    .fields(&[(FieldType::Boolean, &["hmac"])]),
-];
+pub(in crate::core) fn routes() -> Vec<Route> {
+    const HEADERS: &str = "sys/config/auditing/request-headers";
+    const HEADER: &str = "sys/config/auditing/request-headers/*";
+    let list = reads(|_, _: NoFields, txn| settings::list_devices(txn));
+    let enable = writes(|call, fields, txn| {
+        settings::enable_device(call.path_below("sys/audit"), fields, call.core.audit.allowed(), txn)
+    });
+    let disable =
+        writes(|call, _: NoFields, txn| settings::disable_device(call.path_below("sys/audit"), txn));
+    let hash = reads(|call, fields, txn| settings::hash(call.path_below("sys/audit-hash"), fields, txn));
+    let read_key = reads(|call, _: NoFields, txn| settings::read_key(call.path_below("sys/audit-key"), txn));
+    let save_heads = writes(|_, fields, txn| settings::save_heads(fields, txn));
+    let read_headers =
+        reads(|call, _: NoFields, txn| settings::read_headers(call.path_below(HEADERS), call.request, txn));
+    let write_header =
+        writes(|call, fields, txn| settings::write_header(call.path_below(HEADERS), fields, txn));
+    let delete_header =
+        writes(|call, _: NoFields, txn| settings::delete_header(call.path_below(HEADERS), txn));
+    let routes = [
+        route("sys/audit", &[Read], Access::Sudo, list),
+        route("sys/audit/*", &[Update], Access::Sudo, enable),
+        route("sys/audit/*", &[Delete], Access::Sudo, disable),
+        route("sys/audit-hash/*", &[Update], Access::Token, hash),
+        route("sys/audit-key/*", &[Read], Access::Sudo, read_key),
+        route(HEADS_PATH, &[Update], Access::ClusterMember, save_heads),
+        route(HEADERS, &[Read], Access::Sudo, read_headers),
+        route(HEADER, &[Read], Access::Sudo, read_headers),
+        route(HEADER, &[Update], Access::Sudo, write_header),
+        route(HEADER, &[Delete], Access::Sudo, delete_header),
+    ];
+    routes.map(Route::lenient).into()
+}
 
 /// Internal endpoint with which nodes store the chain heads of their audit devices.
 const HEADS_PATH: &str = "sys/internal/audit-heads";
-
-fn request_headers(call: &Call<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
-    audit::handle_request_headers(call.request, txn)
-}
 
 /// What is left to do when a request has a response: wait for the audit devices, update the metrics.
 ///

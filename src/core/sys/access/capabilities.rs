@@ -1,64 +1,71 @@
 //! `sys/capabilities*`, `sys/policies/explain` and `sys/internal/ui/resultant-acl`: what a token
 //! may do.
 
+use schemars::JsonSchema;
+use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
+use super::tokens::{AccessorField, TokenField};
 use crate::{
-    core::{
-        Core,
-        pipeline::{
-            authorization::{Audited, Caller},
-            canonical,
-            engine_requests::engine_access,
-            route::{Access, Action, FieldType, Route, route},
-            routes,
-        },
+    core::pipeline::{
+        authorization::Caller,
+        canonical,
+        engine_requests::engine_access,
+        route::{Access, Call, Route, reads, route},
+        routes,
     },
     logical::{
         error::ApiError,
-        fields::Fields,
+        fields::{NoFields, Seconds, Unparsed},
         path::RequestPath,
-        request::{
-            Operation::{self, Read, Update},
-            Request,
-        },
+        request::Operation::{self, Read, Update},
         response::ResponseBody,
     },
     policy::{Acl, AclDecision, AclRequest, Capability},
-    secret::SecretString,
     state::{blocking::blocking_if, mounts::MountTable, transaction::Transaction},
-    token::{self, Unsealed},
+    token::{self, TokenRecord},
 };
 
-const CAPABILITIES: Action =
-    Action::Read(|call, txn| call.core.answer_capabilities(call.caller, call.request, call.unsealed, txn));
-
 /// The endpoints that show what a token may do, such as `sys/capabilities`.
-pub(in crate::core) const ROUTES: &[Route] = &[
-    route("sys/capabilities", &[Update], Access::Token, CAPABILITIES)
-        .fields(&[(FieldType::Array, &["paths"]), (FieldType::String, &["token"])]),
-    route("sys/capabilities-self", &[Update], Access::Token, CAPABILITIES)
-        .fields(&[(FieldType::Array, &["paths"])]),
-    route("sys/capabilities-accessor", &[Update], Access::Token, CAPABILITIES)
-        .fields(&[(FieldType::Array, &["paths"]), (FieldType::String, &["accessor"])]),
-    route(
-        "sys/internal/ui/resultant-acl",
-        &[Read],
-        Access::Token,
-        Action::Read(|call, txn| call.core.resultant_acl(call.caller, call.unsealed, txn)),
-    )
-    .only_fields(&[]),
-    route(
-        "sys/policies/explain",
-        &[Update],
-        Access::Sudo,
-        Action::Read(|call, txn| call.core.explain(call.request, call.unsealed, txn)),
-    )
-    .fields(&[
-        (FieldType::String, &["token", "accessor", "path", "capability", "wrap_ttl"]),
-        (FieldType::Object, &["parameters"]),
-    ]),
-];
+pub(in crate::core) fn routes() -> Vec<Route> {
+    vec![
+        route("sys/capabilities", &[Update], Access::Token, reads(of_token)).lenient(),
+        route("sys/capabilities-self", &[Update], Access::Token, reads(of_caller)).lenient(),
+        route("sys/capabilities-accessor", &[Update], Access::Token, reads(of_accessor)).lenient(),
+        route("sys/internal/ui/resultant-acl", &[Read], Access::Token, reads(resultant_acl)),
+        route("sys/policies/explain", &[Update], Access::Sudo, reads(explain)).lenient(),
+    ]
+}
+
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(default)]
+struct PathFields {
+    /// The paths whose capabilities are shown.
+    paths: Vec<String>,
+    /// Former name of paths.
+    path: Vec<String>,
+}
+
+impl PathFields {
+    fn required(self) -> Result<Vec<String>, ApiError> {
+        let sent = [self.paths, self.path].into_iter().find(|paths| !paths.is_empty());
+        sent.ok_or_else(|| ApiError::invalid("paths must be supplied"))
+    }
+}
+
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(default)]
+struct ExplainFields {
+    /// Path of the request that is checked.
+    path: String,
+    /// What the request needs: read, list, create, update, patch, delete or sudo.
+    capability: String,
+    /// Fields of the request.
+    #[schemars(with = "Map<String, Value>")]
+    parameters: Unparsed,
+    /// TTL of the wrapping token, if the request asks for a wrapped response.
+    wrap_ttl: Option<Seconds>,
+}
 
 /// Lists with this number of paths and more are checked on a thread for blocking work.
 const LONG_LIST: usize = 1_000;
@@ -124,149 +131,143 @@ pub(crate) fn check_policies<'a>(
     PolicyCheck { allowed: decision.allowed(), reason: decision.text(), decision }
 }
 
-impl Core {
-    /// Handles `sys/capabilities`, `sys/capabilities-self` and `sys/capabilities-accessor`.
-    fn answer_capabilities(
-        &self,
-        audited: &Audited,
-        request: &Request,
-        unsealed: &Unsealed,
-        txn: &mut Transaction,
-    ) -> Result<ResponseBody, ApiError> {
-        let fields = Fields(&request.data);
-        let mut paths = fields.texts("paths")?.unwrap_or_default();
-        if paths.is_empty() {
-            paths = fields.texts("path")?.unwrap_or_default();
-        }
-        if paths.is_empty() {
-            return Err(ApiError::invalid("paths must be supplied"));
-        }
-        let own = || match audited.caller() {
-            Caller::Holder(record) => Ok(record.clone()),
-            Caller::Anonymous => Err(ApiError::unauthenticated()),
-        };
-        let record = match request.path.as_str() {
-            "sys/capabilities-self" => own()?,
-            "sys/capabilities-accessor" => {
-                let accessor = fields.text_or_empty("accessor")?;
-                let found = token::find_by_accessor(&accessor, unsealed, txn)?;
-                let found = found.ok_or_else(|| ApiError::Refused("invalid accessor".to_owned()))?;
-                match self.is_valid_token(&found, unsealed, txn)? {
-                    true => found,
-                    false => return Err(ApiError::Refused("invalid accessor".to_owned())),
-                }
-            }
-            _ => {
-                let sent = SecretString::new(fields.text_or_empty("token")?);
-                if sent.is_empty() {
-                    return Err(ApiError::invalid("token must be supplied"));
-                }
-                let found = self.lookup_token(&sent, unsealed, txn)?;
-                found.ok_or_else(|| ApiError::Refused("invalid token".to_owned()))?
-            }
-        };
-        let acl = self.policies.acl(&record, &unsealed.barrier, txn)?;
-        let mounts = self.mounts.table(&unsealed.barrier, txn)?;
-        let mut data = Map::new();
-        // Every token may send this request, with up to 100,000 paths.
-        blocking_if(paths.len() > LONG_LIST, || {
-            for path in &paths {
-                let operation = if path.ends_with('/') { Operation::List } else { Operation::Read };
-                let shown = match canonical_request_path(path, operation, &mounts) {
-                    Ok(path) => acl.capabilities(&path),
-                    Err(_) if acl.is_root() => vec!["root"],
-                    // The server refuses every request for such a path.
-                    Err(_) => vec!["deny"],
-                };
-                if paths.len() == 1 {
-                    data.insert("capabilities".to_owned(), shown.clone().into());
-                }
-                data.insert(path.clone(), shown.into());
-            }
-        });
-        Ok(ResponseBody::data_and_top_level(data))
+fn of_token(
+    call: &Call<'_>,
+    (paths, sent): (PathFields, TokenField),
+    txn: &mut Transaction,
+) -> Result<ResponseBody, ApiError> {
+    let paths = paths.required()?;
+    if sent.token.is_empty() {
+        return Err(ApiError::invalid("token must be supplied"));
     }
+    let record = call.core.lookup_token(&sent.token, call.unsealed, txn)?;
+    let record = record.ok_or_else(|| ApiError::Refused("invalid token".to_owned()))?;
+    capabilities(call, &record, &paths, txn)
+}
 
-    /// Handles `sys/policies/explain`: tells whether a token may send a request, and which rule
-    /// decides.
-    fn explain(
-        &self,
-        request: &Request,
-        unsealed: &Unsealed,
-        txn: &mut Transaction,
-    ) -> Result<ResponseBody, ApiError> {
-        let fields = Fields(&request.data);
-        let (path, wanted) = (fields.text_or_empty("path")?, fields.text_or_empty("capability")?);
-        let capability = Capability::parse(&wanted).filter(|one| *one != Capability::Deny);
-        let capability = capability.ok_or_else(|| {
-            ApiError::invalid("capability must be read, list, create, update, patch, delete or sudo")
-        })?;
-        if path.is_empty() {
-            return Err(ApiError::invalid("path must be supplied"));
-        }
-        let (token, accessor) = (fields.text_or_empty("token")?, fields.text_or_empty("accessor")?);
-        if token.is_empty() && accessor.is_empty() {
-            return Err(ApiError::invalid("a token or an accessor must be supplied"));
-        }
-        let record = match token.is_empty() {
-            true => token::find_by_accessor(&accessor, unsealed, txn)?,
-            false => self.lookup_token(&SecretString::new(token), unsealed, txn)?,
-        };
-        let live = match &record {
-            Some(record) => self.is_valid_token(record, unsealed, txn)?,
-            None => false,
-        };
-        let Some(record) = record.filter(|_| live) else {
-            let reason = "the token does not exist, has expired or was revoked";
-            return Ok(ResponseBody::data(Map::from_iter([
-                ("allowed".to_owned(), false.into()),
-                ("reason".to_owned(), reason.into()),
-            ])));
-        };
-        let acl = self.policies.acl(&record, &unsealed.barrier, txn)?;
-        let empty = Map::new();
-        let parameters = fields.object("parameters")?.unwrap_or(&empty);
-        let wrap_ttl_s = fields.duration_s("wrap_ttl")?.and_then(|seconds| u64::try_from(seconds).ok());
-        let mounts = self.mounts.table(&unsealed.barrier, txn)?;
-        let path = canonical_request_path(&path, capability.operation(), &mounts)?;
-        let PolicyCheck { allowed, reason, decision } =
-            check_policies(&acl, capability, &path, &mounts, parameters, wrap_ttl_s);
-        let sources: Vec<Value> =
-            decision.sources.iter().map(|(policy, line)| json!({ "line": line, "policy": policy })).collect();
-        let data = json!({
-            "allowed": allowed,
-            // From other addresses the token is not valid.
-            "bound_cidrs": record.bound_cidrs,
-            "policies": record.policies,
-            "reason": reason,
-            "rule": decision.pattern,
-            "sources": sources,
-        });
-        let Value::Object(data) = data else { return Err(ApiError::NotFound) };
-        Ok(ResponseBody::data(data))
-    }
+fn of_caller(call: &Call<'_>, paths: PathFields, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+    let Caller::Holder(record) = call.caller.caller() else { return Err(ApiError::unauthenticated()) };
+    capabilities(call, record, &paths.required()?, txn)
+}
 
-    /// The merged policies of the caller, for user interfaces that hide what the caller cannot use.
-    fn resultant_acl(
-        &self,
-        audited: &Audited,
-        unsealed: &Unsealed,
-        txn: &mut Transaction,
-    ) -> Result<ResponseBody, ApiError> {
-        let Caller::Holder(record) = audited.caller() else { return Err(ApiError::unauthenticated()) };
-        let acl = self.policies.acl(record, &unsealed.barrier, txn)?;
-        let data = match acl.is_root() {
-            true => json!({ "chroot_namespace": "", "root": true }),
-            false => json!({
-                "chroot_namespace": "",
-                "exact_paths": rules(acl.exact_rules()),
-                "glob_paths": rules(acl.glob_rules()),
-                "root": false,
-            }),
-        };
-        let Value::Object(data) = data else { return Err(ApiError::NotFound) };
-        Ok(ResponseBody::data(data))
+fn of_accessor(
+    call: &Call<'_>,
+    (paths, sent): (PathFields, AccessorField),
+    txn: &mut Transaction,
+) -> Result<ResponseBody, ApiError> {
+    let paths = paths.required()?;
+    match token::find_by_accessor(&sent.accessor, call.unsealed, txn)? {
+        Some(record) if call.core.is_valid_token(&record, call.unsealed, txn)? => {
+            capabilities(call, &record, &paths, txn)
+        }
+        _ => Err(ApiError::Refused("invalid accessor".to_owned())),
     }
+}
+
+/// Responds with the capabilities of a token on each path.
+fn capabilities(
+    call: &Call<'_>,
+    record: &TokenRecord,
+    paths: &[String],
+    txn: &mut Transaction,
+) -> Result<ResponseBody, ApiError> {
+    let Call { core, unsealed, .. } = *call;
+    let acl = core.policies.acl(record, &unsealed.barrier, txn)?;
+    let mounts = core.mounts.table(&unsealed.barrier, txn)?;
+    let mut data = Map::new();
+    // Every token may send this request, with up to 100,000 paths.
+    blocking_if(paths.len() > LONG_LIST, || {
+        for path in paths {
+            let operation = if path.ends_with('/') { Operation::List } else { Operation::Read };
+            let shown = match canonical_request_path(path, operation, &mounts) {
+                Ok(path) => acl.capabilities(&path),
+                Err(_) if acl.is_root() => vec!["root"],
+                // The server refuses every request for such a path.
+                Err(_) => vec!["deny"],
+            };
+            if paths.len() == 1 {
+                data.insert("capabilities".to_owned(), shown.clone().into());
+            }
+            data.insert(path.clone(), shown.into());
+        }
+    });
+    Ok(ResponseBody::data_and_top_level(data))
+}
+
+/// Handles `sys/policies/explain`: tells whether a token may send a request, and which rule
+/// decides.
+fn explain(
+    call: &Call<'_>,
+    fields: (ExplainFields, TokenField, AccessorField),
+    txn: &mut Transaction,
+) -> Result<ResponseBody, ApiError> {
+    let Call { core, request, unsealed, .. } = *call;
+    let (fields, TokenField { token }, AccessorField { accessor }) = fields;
+    let (path, wanted) = (fields.path, fields.capability);
+    let capability = Capability::parse(&wanted).filter(|one| *one != Capability::Deny);
+    let capability = capability.ok_or_else(|| {
+        ApiError::invalid("capability must be read, list, create, update, patch, delete or sudo")
+    })?;
+    if path.is_empty() {
+        return Err(ApiError::invalid("path must be supplied"));
+    }
+    if token.is_empty() && accessor.is_empty() {
+        return Err(ApiError::invalid("a token or an accessor must be supplied"));
+    }
+    let record = match token.is_empty() {
+        true => token::find_by_accessor(&accessor, unsealed, txn)?,
+        false => core.lookup_token(&token, unsealed, txn)?,
+    };
+    let live = match &record {
+        Some(record) => core.is_valid_token(record, unsealed, txn)?,
+        None => false,
+    };
+    let Some(record) = record.filter(|_| live) else {
+        let reason = "the token does not exist, has expired or was revoked";
+        return Ok(ResponseBody::data(Map::from_iter([
+            ("allowed".to_owned(), false.into()),
+            ("reason".to_owned(), reason.into()),
+        ])));
+    };
+    let acl = core.policies.acl(&record, &unsealed.barrier, txn)?;
+    let empty = Map::new();
+    let parameters = fields.parameters.object(&request.data)?.unwrap_or(&empty);
+    let wrap_ttl_s = fields.wrap_ttl.and_then(|seconds| u64::try_from(seconds.0).ok());
+    let mounts = core.mounts.table(&unsealed.barrier, txn)?;
+    let path = canonical_request_path(&path, capability.operation(), &mounts)?;
+    let PolicyCheck { allowed, reason, decision } =
+        check_policies(&acl, capability, &path, &mounts, parameters, wrap_ttl_s);
+    let sources: Vec<Value> =
+        decision.sources.iter().map(|(policy, line)| json!({ "line": line, "policy": policy })).collect();
+    let data = json!({
+        "allowed": allowed,
+        // From other addresses the token is not valid.
+        "bound_cidrs": record.bound_cidrs,
+        "policies": record.policies,
+        "reason": reason,
+        "rule": decision.pattern,
+        "sources": sources,
+    });
+    let Value::Object(data) = data else { return Err(ApiError::NotFound) };
+    Ok(ResponseBody::data(data))
+}
+
+/// The merged policies of the caller, for user interfaces that hide what the caller cannot use.
+fn resultant_acl(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+    let Call { core, caller, unsealed, .. } = *call;
+    let Caller::Holder(record) = caller.caller() else { return Err(ApiError::unauthenticated()) };
+    let acl = core.policies.acl(record, &unsealed.barrier, txn)?;
+    let data = match acl.is_root() {
+        true => json!({ "chroot_namespace": "", "root": true }),
+        false => json!({
+            "chroot_namespace": "",
+            "exact_paths": rules(acl.exact_rules()),
+            "glob_paths": rules(acl.glob_rules()),
+            "root": false,
+        }),
+    };
+    let Value::Object(data) = data else { return Err(ApiError::NotFound) };
+    Ok(ResponseBody::data(data))
 }
 
 fn rules(all: Vec<(String, Vec<&'static str>)>) -> Value {

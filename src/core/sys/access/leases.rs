@@ -1,17 +1,20 @@
 //! `sys/leases/*`: look up and revoke leases, and the older names of these paths.
 
+use schemars::JsonSchema;
+use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
 use crate::{
     barrier::MountId,
     core::pipeline::{
         authorization::Caller,
-        route::{Access, Action, Call, FieldType, FieldTypes, Route, route},
+        route::{Access, Call, Route, reads, route, writes},
     },
     framework::list_response,
     lease::{self, Lease, path_below, revoke_prefix},
     logical::{
         error::ApiError,
+        fields::{NoFields, Ttl},
         request::Operation::{List, Update},
         response::ResponseBody,
         time::rfc3339,
@@ -20,38 +23,43 @@ use crate::{
     token::{self, TokenHash, TokenRecord},
 };
 
-const LEASE_ID: FieldTypes = &[(FieldType::String, &["lease_id"])];
-const RENEWAL: FieldTypes = &[(FieldType::String, &["lease_id", "increment"])];
-
 /// The endpoints below `sys/leases`, and their older names.
-pub(in crate::core) const ROUTES: &[Route] = &[
-    route("sys/leases/lookup", &[Update], Access::Token, Action::Read(lookup)).fields(LEASE_ID),
-    route("sys/leases/lookup/", &[List], Access::Sudo, Action::Read(list)),
-    route("sys/leases/lookup/*", &[List], Access::Sudo, Action::Read(list)),
-    route("sys/leases/renew", &[Update], Access::Token, Action::Write(renew)).fields(RENEWAL),
-    route("sys/leases/renew/*", &[Update], Access::Token, Action::Write(renew)),
-    route("sys/leases/revoke", &[Update], Access::Token, Action::Write(revoke)).fields(LEASE_ID),
-    route("sys/leases/revoke/*", &[Update], Access::Token, Action::Write(revoke)),
-    route("sys/leases/revoke-prefix/*", &[Update], Access::Sudo, Action::Write(revoke_below)),
-    route("sys/leases/revoke-force/*", &[Update], Access::Sudo, Action::Write(revoke_below)),
-    route(
-        "sys/leases/tidy",
-        &[Update],
-        Access::Sudo,
-        Action::Write(|_, _| {
-            Ok(ResponseBody::NoContent.with_warnings(vec![
-                "Nothing to tidy: a lease, its index and what it leases are written and removed together."
-                    .to_owned(),
-            ]))
-        }),
-    ),
-    route("sys/renew", &[Update], Access::Token, Action::Write(renew)).fields(RENEWAL),
-    route("sys/renew/*", &[Update], Access::Token, Action::Write(renew)),
-    route("sys/revoke", &[Update], Access::Token, Action::Write(revoke)).fields(LEASE_ID),
-    route("sys/revoke/*", &[Update], Access::Token, Action::Write(revoke)),
-    route("sys/revoke-prefix/*", &[Update], Access::Sudo, Action::Write(revoke_below)),
-    route("sys/revoke-force/*", &[Update], Access::Sudo, Action::Write(revoke_below)),
-];
+pub(in crate::core) fn routes() -> Vec<Route> {
+    let routes = [
+        route("sys/leases/lookup", &[List], Access::Sudo, reads(list)),
+        route("sys/leases/lookup", &[Update], Access::Token, reads(lookup)),
+        route("sys/leases/lookup/*", &[List], Access::Sudo, reads(list)),
+        route("sys/leases/renew", &[Update], Access::Token, writes(renew)),
+        route("sys/leases/renew/*", &[Update], Access::Token, writes(renew)),
+        route("sys/leases/revoke", &[Update], Access::Token, writes(revoke)),
+        route("sys/leases/revoke/*", &[Update], Access::Token, writes(revoke)),
+        route("sys/leases/revoke-prefix/*", &[Update], Access::Sudo, writes(revoke_below)),
+        route("sys/leases/revoke-force/*", &[Update], Access::Sudo, writes(revoke_below)),
+        route("sys/leases/tidy", &[Update], Access::Sudo, writes(tidy)),
+        route("sys/renew", &[Update], Access::Token, writes(renew)),
+        route("sys/renew/*", &[Update], Access::Token, writes(renew)),
+        route("sys/revoke", &[Update], Access::Token, writes(revoke)),
+        route("sys/revoke/*", &[Update], Access::Token, writes(revoke)),
+        route("sys/revoke-prefix/*", &[Update], Access::Sudo, writes(revoke_below)),
+        route("sys/revoke-force/*", &[Update], Access::Sudo, writes(revoke_below)),
+    ];
+    routes.map(Route::lenient).into()
+}
+
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(default)]
+struct LeaseField {
+    /// Id of the lease, unless the path has it.
+    lease_id: String,
+}
+
+#[derive(Deserialize, JsonSchema)]
+struct IncrementField {
+    /// No effect. All leases are those of tokens, which auth/token/renew renews.
+    #[serde(rename = "increment")]
+    #[schemars(with = "Option<Ttl>")]
+    _increment: Option<Value>,
+}
 
 /// The part of the path after the name of the operation, such as `a/b` in `sys/leases/revoke/a/b`
 /// and `sys/revoke/a/b`.
@@ -62,22 +70,22 @@ fn rest_of_path<'a>(call: &Call<'a>) -> &'a str {
 }
 
 /// The id of the lease that a request is about, from its path or its body.
-fn lease_id(call: &Call<'_>) -> Result<String, ApiError> {
+fn lease_id(call: &Call<'_>, sent: LeaseField) -> Result<String, ApiError> {
     let id = match rest_of_path(call) {
-        "" => call.fields().text_or_empty("lease_id")?,
+        "" => sent.lease_id,
         id => id.to_owned(),
     };
     if id.is_empty() { Err(ApiError::invalid("lease_id must be specified")) } else { Ok(id) }
 }
 
-fn list(call: &Call<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn list(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
     let folder = path_below(rest_of_path(call));
     let folder: Vec<&str> = folder.iter().map(String::as_str).collect();
     list_response(txn.list_page(MountId::VAULT, &folder, &call.request.page()?)?)
 }
 
-fn lookup(call: &Call<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
-    let id = lease_id(call)?;
+fn lookup(call: &Call<'_>, sent: LeaseField, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+    let id = lease_id(call, sent)?;
     let now_ms = txn.now_ms();
     let Some((_, record)) = valid_lease(call, &id, txn)? else {
         return Err(ApiError::invalid("invalid lease"));
@@ -95,15 +103,19 @@ fn lookup(call: &Call<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiErr
     Ok(ResponseBody::data(data))
 }
 
-fn renew(call: &Call<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
-    Err(ApiError::invalid(match valid_lease(call, &lease_id(call)?, txn)? {
+fn renew(
+    call: &Call<'_>,
+    (sent, _): (LeaseField, IncrementField),
+    txn: &mut Transaction,
+) -> Result<ResponseBody, ApiError> {
+    Err(ApiError::invalid(match valid_lease(call, &lease_id(call, sent)?, txn)? {
         None => "lease not found",
         Some(_) => "tokens cannot be renewed through this endpoint; use auth/token/renew",
     }))
 }
 
-fn revoke(call: &Call<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
-    let id = lease_id(call)?;
+fn revoke(call: &Call<'_>, sent: LeaseField, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+    let id = lease_id(call, sent)?;
     if let Some((hash, record)) = accessible_lease(call, &id, txn)? {
         token::revoke(txn, hash, &record)?;
         txn.mark_delete();
@@ -114,7 +126,7 @@ fn revoke(call: &Call<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiErr
     Ok(ResponseBody::NoContent)
 }
 
-fn revoke_below(call: &Call<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn revoke_below(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
     let (path, prefix) = (&call.request.path, rest_of_path(call));
     // Older releases named leases by the path as the client sent it.
     let sent = path.sent()[path.as_str().len() - prefix.len()..].trim_end_matches('/');
@@ -122,6 +134,11 @@ fn revoke_below(call: &Call<'_>, txn: &mut Transaction) -> Result<ResponseBody, 
         revoke_prefix(sent, txn)?;
     }
     revoke_prefix(prefix, txn)
+}
+
+fn tidy(_: &Call<'_>, _: NoFields, _: &mut Transaction) -> Result<ResponseBody, ApiError> {
+    let warning = "Nothing to tidy: a lease, its index and what it leases are written and removed together.";
+    Ok(ResponseBody::NoContent.with_warnings(vec![warning.to_owned()]))
 }
 
 /// The token of a lease, as [`accessible_lease`] finds it, if the token is valid.

@@ -1,42 +1,39 @@
 //! `sys/policies/acl`, `sys/policy` and `sys/policies/password`.
 
 use crate::{
-    core::pipeline::route::{Access, Action, Call, FieldType, FieldTypes, Route, route},
+    core::pipeline::route::{Access, Route, reads, route, writes},
     logical::{
-        error::ApiError,
+        fields::NoFields,
         request::Operation::{Delete, List, Read, Update},
-        response::ResponseBody,
     },
-    policy::{self, password_policies},
-    state::transaction::Transaction,
+    policy::{password_policies, store},
 };
 
-const POLICY: FieldTypes = &[(FieldType::String, &["policy"])];
-/// `rules` is the older name of `policy`.
-const POLICY_OR_RULES: FieldTypes = &[(FieldType::String, &["policy", "rules"])];
-
 /// The endpoints for ACL policies and password policies.
-pub(in crate::core) const ROUTES: &[Route] = &[
-    route("sys/policies/acl", &[List], Access::Token, Action::Read(acl_policies)),
-    route("sys/policies/acl/", &[List], Access::Token, Action::Read(acl_policies)),
-    route("sys/policies/acl/*", &[Read], Access::Token, Action::Read(acl_policies)),
-    route("sys/policies/acl/*", &[Update, Delete], Access::Token, Action::Write(acl_policies)).fields(POLICY),
-    route("sys/policy", &[Read, List], Access::Token, Action::Read(acl_policies)),
-    route("sys/policy/", &[List], Access::Token, Action::Read(acl_policies)),
-    route("sys/policy/*", &[Read], Access::Token, Action::Read(acl_policies)),
-    route("sys/policy/*", &[Update, Delete], Access::Token, Action::Write(acl_policies))
-        .fields(POLICY_OR_RULES),
-    route("sys/policies/password", &[List], Access::Token, Action::Read(password_policy)),
-    route("sys/policies/password/", &[List], Access::Token, Action::Read(password_policy)),
-    route("sys/policies/password/*", &[Read], Access::Token, Action::Read(password_policy)),
-    route("sys/policies/password/*", &[Update, Delete], Access::Token, Action::Write(password_policy))
-        .fields(POLICY),
-];
-
-fn acl_policies(call: &Call<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
-    policy::handle_policies(call.request, txn)
-}
-
-fn password_policy(call: &Call<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
-    password_policies::handle_password_policies(call.request, txn)
+pub(in crate::core) fn routes() -> Vec<Route> {
+    let list = reads(|call, _: NoFields, txn| store::list(call.request, txn));
+    let read = reads(|call, _: NoFields, txn| store::read(call.request, txn));
+    let write = writes(|call, fields, txn| store::write(call.request, fields, txn));
+    let delete = writes(|call, _: NoFields, txn| store::delete(call.request, txn));
+    let acl = [
+        route("sys/policies/acl", &[List], Access::Token, list),
+        route("sys/policies/acl/*", &[Read], Access::Token, read),
+        route("sys/policies/acl/*", &[Update], Access::Token, write),
+        route("sys/policies/acl/*", &[Delete], Access::Token, delete),
+        route("sys/policy", &[Read, List], Access::Token, list),
+        route("sys/policy/*", &[Read], Access::Token, read),
+        route("sys/policy/*", &[Update], Access::Token, write),
+        route("sys/policy/*", &[Delete], Access::Token, delete),
+    ];
+    let list = reads(|call, _: NoFields, txn| password_policies::list(call.request, txn));
+    let read = reads(|call, _: NoFields, txn| password_policies::read(call.request, txn));
+    let write = writes(|call, fields, txn| password_policies::write(call.request, fields, txn));
+    let delete = writes(|call, _: NoFields, txn| password_policies::delete(call.request, txn));
+    let password = [
+        route("sys/policies/password", &[List], Access::Token, list),
+        route("sys/policies/password/*", &[Read], Access::Token, read),
+        route("sys/policies/password/*", &[Update], Access::Token, write),
+        route("sys/policies/password/*", &[Delete], Access::Token, delete),
+    ];
+    acl.into_iter().chain(password).map(Route::lenient).collect()
 }

@@ -7,7 +7,7 @@ use crate::{
             authorization::{Caller, UncheckedCall},
             canonical::canonical_path,
             context::RequestContext,
-            route::{Access, Action, Call, FieldType, Route, route},
+            route::{Access, Call, Route, reads, route, writes},
             routes,
         },
         registry,
@@ -15,77 +15,66 @@ use crate::{
     framework::{EngineRequest, MountView},
     logical::{
         error::ApiError,
+        fields::NoFields,
         request::{
-            Operation::{self, Delete, List, Read, Update},
+            Operation::{Delete, List, Read, Update},
             Request,
         },
-        response::ResponseBody,
     },
     quota::{
-        check_name, lease_count,
+        ScopeFields, check_name, lease_count,
         rate_limit::{self, RateLimitDecision, RateLimits, rate_limit_error},
     },
     state::{mounts::MountTable, transaction::Transaction},
 };
 
 /// The endpoints below `sys/quotas`.
-pub(in crate::core) const ROUTES: &[Route] = &[
-    route("sys/quotas/config", &[Read], Access::Token, Action::Read(config)),
-    route("sys/quotas/config", &[Update], Access::Token, Action::Write(config)).fields(&[
-        (FieldType::Boolean, &["enable_rate_limit_audit_logging", "enable_rate_limit_response_headers"]),
-        (FieldType::Array, &["rate_limit_exempt_paths", "absolute_rate_limit_exempt_paths"]),
-    ]),
-    route("sys/quotas/rate-limit", &[List], Access::Token, Action::Read(rate_limits)),
-    route("sys/quotas/rate-limit/", &[List], Access::Token, Action::Read(rate_limits)),
-    route("sys/quotas/rate-limit/*", &[Read], Access::Token, Action::Read(rate_limits)),
-    route("sys/quotas/rate-limit/*", &[Update, Delete], Access::Token, Action::Write(rate_limits)).fields(&[
-        (FieldType::Number, &["rate"]),
-        (FieldType::String, &["interval", "block_interval", "group_by", "path", "role"]),
-        (FieldType::Boolean, &["inheritable"]),
-    ]),
-    route("sys/quotas/lease-count", &[List], Access::Token, Action::Read(lease_counts)),
-    route("sys/quotas/lease-count/", &[List], Access::Token, Action::Read(lease_counts)),
-    route("sys/quotas/lease-count/*", &[Read], Access::Token, Action::Read(lease_counts)),
-    route("sys/quotas/lease-count/*", &[Update, Delete], Access::Token, Action::Write(lease_counts)).fields(
-        &[
-            (FieldType::Integer, &["max_leases"]),
-            (FieldType::String, &["path", "role"]),
-            (FieldType::Boolean, &["inheritable"]),
-        ],
-    ),
-];
-
-fn config(call: &Call<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
-    rate_limit::handle_config(call.request, txn)
+pub(in crate::core) fn routes() -> Vec<Route> {
+    let read_config = reads(|_, _: NoFields, txn| rate_limit::read_config(txn));
+    let write_config = writes(|_, fields, txn| rate_limit::write_config(fields, txn));
+    let mut routes = vec![
+        route("sys/quotas/config", &[Read], Access::Token, read_config),
+        route("sys/quotas/config", &[Update], Access::Token, write_config),
+    ];
+    let list = reads(|_, _: NoFields, txn| rate_limit::list(txn));
+    let read = reads(|call, _: NoFields, txn| rate_limit::read(quota_name(call)?, txn));
+    let write = writes(|call, (fields, scope), txn| {
+        let mounts = call.core.mounts.table(&call.unsealed.barrier, txn)?;
+        rate_limit::write(quota_name(call)?, fields, &canonical(scope, &mounts), &mounts, txn)
+    });
+    let delete = writes(|call, _: NoFields, txn| rate_limit::delete(quota_name(call)?, txn));
+    routes.extend([
+        route("sys/quotas/rate-limit", &[List], Access::Token, list),
+        route("sys/quotas/rate-limit/*", &[Read], Access::Token, read),
+        route("sys/quotas/rate-limit/*", &[Update], Access::Token, write),
+        route("sys/quotas/rate-limit/*", &[Delete], Access::Token, delete),
+    ]);
+    let list = reads(|_, _: NoFields, txn| lease_count::list(txn));
+    let read = reads(|call, _: NoFields, txn| lease_count::read(quota_name(call)?, txn));
+    let write = writes(|call, (fields, scope), txn| {
+        let mounts = call.core.mounts.table(&call.unsealed.barrier, txn)?;
+        lease_count::write(quota_name(call)?, fields, &canonical(scope, &mounts), &mounts, txn)
+    });
+    let delete = writes(|call, _: NoFields, txn| lease_count::delete(quota_name(call)?, txn));
+    routes.extend([
+        route("sys/quotas/lease-count", &[List], Access::Token, list),
+        route("sys/quotas/lease-count/*", &[Read], Access::Token, read),
+        route("sys/quotas/lease-count/*", &[Update], Access::Token, write),
+        route("sys/quotas/lease-count/*", &[Delete], Access::Token, delete),
+    ]);
+    routes.into_iter().map(Route::lenient).collect()
 }
 
-fn rate_limits(call: &Call<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
-    let name = quota_name(call, "sys/quotas/rate-limit")?;
-    let mounts = call.core.mounts.table(&call.unsealed.barrier, txn)?;
-    rate_limit::handle_rate_limit(name, &quota_path(call, &mounts)?, call.request, &mounts, txn)
+/// Returns the name in `sys/quotas/<type>/<name>`.
+fn quota_name<'a>(call: &Call<'a>) -> Result<&'a str, ApiError> {
+    let name = call.path_below("sys/quotas").split_once('/').map_or("", |(_, name)| name);
+    check_name(name).map(|()| name)
 }
 
-fn lease_counts(call: &Call<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
-    let name = quota_name(call, "sys/quotas/lease-count")?;
-    let mounts = call.core.mounts.table(&call.unsealed.barrier, txn)?;
-    lease_count::handle_lease_count(name, &quota_path(call, &mounts)?, call.request, &mounts, txn)
-}
-
-fn quota_name<'a>(call: &Call<'a>, folder: &str) -> Result<&'a str, ApiError> {
-    let name = call.path_below(folder);
-    if call.request.operation != Operation::List {
-        check_name(name)?;
-    }
-    Ok(name)
-}
-
-/// The canonical form of the path that a new quota applies to.
-fn quota_path(call: &Call<'_>, mounts: &MountTable) -> Result<String, ApiError> {
-    if call.request.operation != Operation::Update {
-        return Ok(String::new());
-    }
-    let path = call.fields().text_or_empty("path")?;
-    Ok(canonical_path(path.trim_start_matches('/'), Operation::Update, Some(mounts)).into_owned())
+/// Gives the path that a new quota applies to its canonical form.
+fn canonical(mut scope: ScopeFields, mounts: &MountTable) -> ScopeFields {
+    scope.path = canonical_path(scope.path.trim_start_matches('/'), Update, Some(mounts)).into_owned();
+    scope
 }
 
 impl Core {

@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use schemars::JsonSchema;
+use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
 use crate::{
@@ -10,14 +12,14 @@ use crate::{
         Core,
         pipeline::{
             authorization::Caller,
-            route::{Access, Action, Call, FieldType, FieldTypes, Route, route},
+            route::{Access, Call, Route, reads, route, writes},
         },
         registry,
     },
     framework::{EngineRequest, MountView, list_response},
     logical::{
         error::ApiError,
-        fields::Fields,
+        fields::{NoFields, Ttl},
         record::kind,
         request::{
             Operation::{Delete, List, Read, Update},
@@ -30,169 +32,120 @@ use crate::{
     secret::SecretString,
     state::{mounts::LeaseLimits, transaction::Transaction},
     token::{
-        CreateRequest, Creator, TokenHash, TokenRecord, TokenRole, TokenType, Unsealed, describe_token,
-        find_by_hash, find_by_token, hash_by_accessor, issue, path_of, renewed_ttl, revoke, revoke_orphan,
-        store_renewed, token_hash,
+        CreateRequest, Creator, RoleFields, TokenHash, TokenRecord, TokenRole, TokenType, Unsealed,
+        describe_token, find_by_hash, find_by_token, hash_by_accessor, issue, path_of, renewed_ttl, revoke,
+        revoke_orphan, store_renewed, token_hash,
     },
 };
 
-const TOKEN: FieldTypes = &[(FieldType::String, &["token"])];
-const ACCESSOR: FieldTypes = &[(FieldType::String, &["accessor"])];
-const NEW_TOKEN: FieldTypes = &[
-    (
-        FieldType::String,
-        &["id", "display_name", "ttl", "lease", "explicit_max_ttl", "period", "type", "entity_alias"],
-    ),
-    (FieldType::Integer, &["num_uses"]),
-    (FieldType::Boolean, &["no_parent", "no_default_policy", "renewable"]),
-    (FieldType::Array, &["policies"]),
-    (FieldType::Object, &["meta"]),
-];
-
 /// The endpoints below `auth/token`.
-pub(in crate::core) const ROUTES: &[Route] = &[
-    route("auth/token/create", &[Update], Access::Token, Action::Write(create)).only_fields(NEW_TOKEN),
-    route("auth/token/create/*", &[Update], Access::Token, Action::Write(create)).only_fields(NEW_TOKEN),
-    route("auth/token/create-orphan", &[Update], Access::Token, Action::Write(create)).only_fields(NEW_TOKEN),
-    route(
-        "auth/token/lookup",
-        &[Read, Update],
-        Access::Token,
-        Action::Read(|call, txn| lookup(call, &sent_or_own(call.request)?, txn)),
-    )
-    .only_fields(TOKEN),
-    route("auth/token/lookup-self", &[Read], Access::Token, LOOKUP_SELF).only_fields(&[]),
-    route("auth/token/lookup-self", &[Update], Access::Token, LOOKUP_SELF),
-    route(
-        "auth/token/lookup-accessor",
-        &[Update],
-        Access::Token,
-        Action::Read(|call, txn| {
-            let subject = by_accessor(call.request, txn)?.ok_or_else(invalid_accessor)?;
-            lookup(call, &subject, txn)
-        }),
-    )
-    .only_fields(ACCESSOR),
-    route(
-        "auth/token/renew",
-        &[Update],
-        Access::Token,
-        Action::Write(|call, txn| renew(call, sent_or_own(call.request)?, txn)),
-    )
-    .fields(&[(FieldType::String, &["token", "increment"])]),
-    route(
-        "auth/token/renew-self",
-        &[Update],
-        Access::Token,
-        Action::Write(|call, txn| renew(call, own(call.request)?, txn)),
-    )
-    .fields(&[(FieldType::String, &["increment"])]),
-    route(
-        "auth/token/renew-accessor",
-        &[Update],
-        Access::Token,
-        Action::Write(|call, txn| {
-            let subject = by_accessor(call.request, txn)?.ok_or_else(invalid_accessor)?;
-            renew(call, subject, txn)
-        }),
-    )
-    .fields(&[(FieldType::String, &["accessor", "increment"])]),
-    route(
-        "auth/token/revoke",
-        &[Update],
-        Access::Token,
-        Action::Write(|call, txn| revoke_with_children(call, &sent(call.request)?, txn)),
-    )
-    .fields(TOKEN),
-    route(
-        "auth/token/revoke-self",
-        &[Update],
-        Access::Token,
-        Action::Write(|call, txn| revoke_with_children(call, &own(call.request)?, txn)),
-    ),
-    route(
-        "auth/token/revoke-accessor",
-        &[Update],
-        Access::Token,
-        Action::Write(|call, txn| match by_accessor(call.request, txn)? {
-            Some(subject) => revoke_with_children(call, &subject, txn),
-            None => {
-                txn.mark_delete();
-                let warning = "No token found with this accessor".to_owned();
-                Ok(ResponseBody::NoContent.with_warnings(vec![warning]))
-            }
-        }),
-    )
-    .fields(ACCESSOR),
-    route("auth/token/revoke-orphan", &[Update], Access::Sudo, Action::Write(revoke_without_children))
-        .fields(TOKEN),
-    route(
-        "auth/token/tidy",
-        &[Update],
-        Access::Sudo,
-        Action::Write(|_, _| {
-            Ok(ResponseBody::NoContent.with_warnings(vec![
-                "Nothing to tidy: a token, its accessor and its lease are written and removed together."
-                    .to_owned(),
-            ]))
-        }),
-    ),
-    route("auth/token/accessors", &[List], Access::Sudo, ACCESSORS),
-    route("auth/token/accessors/", &[List], Access::Sudo, ACCESSORS),
-    route("auth/token/roles", &[List], Access::Token, ROLES),
-    route("auth/token/roles/", &[List], Access::Token, ROLES),
-    route(
-        "auth/token/roles/*",
-        &[Read],
-        Access::Token,
-        Action::Read(|call, txn| {
-            let name = role_name(call)?;
-            let role = TokenRole::load(name, txn)?.ok_or(ApiError::NotFound)?;
-            Ok(ResponseBody::data(role.to_json(name)))
-        }),
-    ),
-    route(
-        "auth/token/roles/*",
-        &[Update],
-        Access::Token,
-        Action::Write(|call, txn| {
-            let warnings = TokenRole::change(role_name(call)?, &call.request.data, txn)?;
-            Ok(ResponseBody::NoContent.with_warnings(warnings))
-        }),
-    )
-    .fields(&[
-        (
-            FieldType::Array,
-            &[
-                "allowed_policies",
-                "allowed_policies_glob",
-                "disallowed_policies",
-                "disallowed_policies_glob",
-                "allowed_entity_aliases",
-                "token_bound_cidrs",
-            ],
-        ),
-        (FieldType::Boolean, &["orphan", "renewable", "token_no_default_policy"]),
-        (FieldType::String, &["path_suffix", "token_type", "token_period", "token_explicit_max_ttl"]),
-        (FieldType::Integer, &["token_num_uses"]),
-    ]),
-    route(
-        "auth/token/roles/*",
-        &[Delete],
-        Access::Token,
-        Action::Write(|call, txn| {
-            let name = role_name(call)?;
-            if TokenRole::load(name, txn)?.is_some() {
-                txn.delete(MountId::VAULT, &["token-role", name])?;
-            }
-            Ok(ResponseBody::NoContent)
-        }),
-    ),
-];
+pub(in crate::core) fn routes() -> Vec<Route> {
+    let lookup_sent = reads(|call, sent, txn| lookup(call, &sent_or_own(call, sent)?, txn));
+    let lookup_self = reads(|call, _: NoFields, txn| lookup(call, &own(call)?, txn));
+    let renew_sent =
+        writes(|call, (sent, increment), txn| renew(call, sent_or_own(call, sent)?, increment, txn));
+    let renew_self = writes(|call, increment, txn| renew(call, own(call)?, increment, txn));
+    let revoke_sent = writes(|call, sent, txn| revoke_with_children(call, &required(sent)?, txn));
+    let revoke_self = writes(|call, _: NoFields, txn| revoke_with_children(call, &own(call)?, txn));
+    let list_accessors = reads(|call, _: NoFields, txn| list(call, "accessor", txn));
+    let list_roles = reads(|call, _: NoFields, txn| list(call, "token-role", txn));
+    vec![
+        route("auth/token/create", &[Update], Access::Token, writes(create)),
+        route("auth/token/create/*", &[Update], Access::Token, writes(create)),
+        route("auth/token/create-orphan", &[Update], Access::Token, writes(create)),
+        route("auth/token/lookup", &[Read, Update], Access::Token, lookup_sent),
+        route("auth/token/lookup-self", &[Read], Access::Token, lookup_self),
+        route("auth/token/lookup-self", &[Update], Access::Token, lookup_self).lenient(),
+        route("auth/token/lookup-accessor", &[Update], Access::Token, reads(lookup_accessor)),
+        route("auth/token/renew", &[Update], Access::Token, renew_sent).lenient(),
+        route("auth/token/renew-self", &[Update], Access::Token, renew_self).lenient(),
+        route("auth/token/renew-accessor", &[Update], Access::Token, writes(renew_accessor)).lenient(),
+        route("auth/token/revoke", &[Update], Access::Token, revoke_sent),
+        route("auth/token/revoke-self", &[Update], Access::Token, revoke_self),
+        route("auth/token/revoke-accessor", &[Update], Access::Token, writes(revoke_accessor)).lenient(),
+        route("auth/token/revoke-orphan", &[Update], Access::Sudo, writes(revoke_without_children)),
+        route("auth/token/tidy", &[Update], Access::Sudo, writes(tidy)).lenient(),
+        route("auth/token/accessors", &[List], Access::Sudo, list_accessors).lenient(),
+        route("auth/token/roles", &[List], Access::Token, list_roles).lenient(),
+        route("auth/token/roles/*", &[Read], Access::Token, reads(read_role)).lenient(),
+        route("auth/token/roles/*", &[Update], Access::Token, writes(write_role)).lenient(),
+        route("auth/token/roles/*", &[Delete], Access::Token, writes(delete_role)),
+    ]
+}
 
-const LOOKUP_SELF: Action = Action::Read(|call, txn| lookup(call, &own(call.request)?, txn));
-const ACCESSORS: Action = Action::Read(|call, txn| list(call, "accessor", txn));
-const ROLES: Action = Action::Read(|call, txn| list(call, "token-role", txn));
+/// The field that names a token.
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(default)]
+pub(super) struct TokenField {
+    /// The token that the request is about.
+    pub token: SecretString,
+}
+
+/// The field that names a token by its accessor.
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(default)]
+pub(super) struct AccessorField {
+    /// Accessor of the token that the request is about.
+    pub accessor: String,
+}
+
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(default)]
+struct IncrementField {
+    /// Requested lifetime of the token from now on. The default is that of the last renewal.
+    increment: Ttl,
+}
+
+fn lookup_accessor(
+    call: &Call<'_>,
+    sent: AccessorField,
+    txn: &mut Transaction,
+) -> Result<ResponseBody, ApiError> {
+    lookup(call, &by_accessor(&sent, txn)?.ok_or_else(invalid_accessor)?, txn)
+}
+
+fn renew_accessor(
+    call: &Call<'_>,
+    (sent, increment): (AccessorField, IncrementField),
+    txn: &mut Transaction,
+) -> Result<ResponseBody, ApiError> {
+    renew(call, by_accessor(&sent, txn)?.ok_or_else(invalid_accessor)?, increment, txn)
+}
+
+fn revoke_accessor(
+    call: &Call<'_>,
+    sent: AccessorField,
+    txn: &mut Transaction,
+) -> Result<ResponseBody, ApiError> {
+    if let Some(subject) = by_accessor(&sent, txn)? {
+        return revoke_with_children(call, &subject, txn);
+    }
+    txn.mark_delete();
+    Ok(ResponseBody::NoContent.with_warnings(vec!["No token found with this accessor".to_owned()]))
+}
+
+fn tidy(_: &Call<'_>, _: NoFields, _: &mut Transaction) -> Result<ResponseBody, ApiError> {
+    let warning = "Nothing to tidy: a token, its accessor and its lease are written and removed together.";
+    Ok(ResponseBody::NoContent.with_warnings(vec![warning.to_owned()]))
+}
+
+fn read_role(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+    let name = role_name(call)?;
+    let role = TokenRole::load(name, txn)?.ok_or(ApiError::NotFound)?;
+    Ok(ResponseBody::data(role.to_json(name)))
+}
+
+fn write_role(call: &Call<'_>, fields: RoleFields, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+    Ok(ResponseBody::NoContent.with_warnings(TokenRole::change(role_name(call)?, fields, txn)?))
+}
+
+fn delete_role(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+    let name = role_name(call)?;
+    if TokenRole::load(name, txn)?.is_some() {
+        txn.delete(MountId::VAULT, &["token-role", name])?;
+    }
+    Ok(ResponseBody::NoContent)
+}
 
 fn list(call: &Call<'_>, folder: &str, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
     list_response(txn.list_page(MountId::VAULT, &[folder], &call.request.page()?)?)
@@ -252,32 +205,30 @@ impl Subject {
 }
 
 /// The caller's own token.
-fn own(request: &Request) -> Result<Subject, ApiError> {
-    request.token.clone().map(Subject::Own).ok_or(ApiError::InvalidToken)
+fn own(call: &Call<'_>) -> Result<Subject, ApiError> {
+    call.request.token.clone().map(Subject::Own).ok_or(ApiError::InvalidToken)
 }
 
 /// The token in the request's body.
-fn sent(request: &Request) -> Result<Subject, ApiError> {
-    let sent = Fields(&request.data).text("token")?.filter(|token| !token.is_empty());
-    sent.map(|token| Subject::Sent(SecretString::new(token)))
-        .ok_or_else(|| ApiError::invalid("missing token ID"))
+fn required(sent: TokenField) -> Result<Subject, ApiError> {
+    if sent.token.is_empty() {
+        Err(ApiError::invalid("missing token ID"))
+    } else {
+        Ok(Subject::Sent(sent.token))
+    }
 }
 
 /// The token in the request's body, or else the caller's own.
-fn sent_or_own(request: &Request) -> Result<Subject, ApiError> {
-    match Fields(&request.data).text_or_empty("token")?.is_empty() {
-        true => own(request),
-        false => sent(request),
-    }
+fn sent_or_own(call: &Call<'_>, sent: TokenField) -> Result<Subject, ApiError> {
+    required(sent).or_else(|_| own(call))
 }
 
 /// The token of the accessor in the request's body; `None` if no token has the accessor.
-fn by_accessor(request: &Request, txn: &mut Transaction) -> Result<Option<Subject>, ApiError> {
-    let sent = Fields(&request.data).text_or_empty("accessor")?;
-    if sent.is_empty() {
+fn by_accessor(sent: &AccessorField, txn: &mut Transaction) -> Result<Option<Subject>, ApiError> {
+    if sent.accessor.is_empty() {
         return Err(ApiError::invalid("missing accessor_id"));
     }
-    Ok(hash_by_accessor(&sent, txn)?.map(Subject::Accessor))
+    Ok(hash_by_accessor(&sent.accessor, txn)?.map(Subject::Accessor))
 }
 
 fn invalid_accessor() -> ApiError {
@@ -304,7 +255,12 @@ fn lookup(call: &Call<'_>, subject: &Subject, txn: &mut Transaction) -> Result<R
     }
 }
 
-fn renew(call: &Call<'_>, subject: Subject, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn renew(
+    call: &Call<'_>,
+    subject: Subject,
+    sent: IncrementField,
+    txn: &mut Transaction,
+) -> Result<ResponseBody, ApiError> {
     let Call { core, request, unsealed, .. } = *call;
     let record = subject.valid_record(call, txn)?.ok_or_else(|| match subject {
         Subject::Accessor(_) => invalid_accessor(),
@@ -313,11 +269,10 @@ fn renew(call: &Call<'_>, subject: Subject, txn: &mut Transaction) -> Result<Res
     if record.token_type == TokenType::Batch {
         return Err(ApiError::invalid("batch tokens cannot be renewed"));
     }
-    let increment_s = Fields(&request.data).ttl_s("increment")?.unwrap_or(0);
     let mut warnings = Vec::new();
     let now_ms = txn.now_ms();
     let (terms, limits) = core.renewal(&record, request, unsealed, txn)?;
-    let ttl_s = renewed_ttl(&terms, increment_s, limits, now_ms, &mut warnings)?;
+    let ttl_s = renewed_ttl(&terms, sent.increment.0, limits, now_ms, &mut warnings)?;
     let end = match terms.explicit_max_ttl_s {
         0 => u64::MAX,
         max_s => record.created_ms.saturating_add(max_s.saturating_mul(1_000)),
@@ -358,9 +313,13 @@ fn revoke_with_children(
 }
 
 /// Revokes a token. Its children become orphans.
-fn revoke_without_children(call: &Call<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn revoke_without_children(
+    call: &Call<'_>,
+    sent: TokenField,
+    txn: &mut Transaction,
+) -> Result<ResponseBody, ApiError> {
     txn.mark_delete();
-    let subject = sent(call.request)?;
+    let subject = required(sent)?;
     // The children of an invalid token are invalid, too. As orphans they would be valid again.
     let record = subject.valid_record(call, txn)?;
     let record = record.ok_or_else(|| ApiError::invalid("token to revoke not found"))?;
@@ -376,7 +335,7 @@ fn revocable(subject: &Subject, record: &TokenRecord, unsealed: &Unsealed) -> Re
     }
 }
 
-fn create(call: &Call<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn create(call: &Call<'_>, asked: CreateRequest, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
     let Call { core, request, unsealed, .. } = *call;
     let (Caller::Holder(parent), Some(parent_token)) = (call.caller.caller(), &request.token) else {
         return Err(ApiError::InvalidToken);
@@ -396,7 +355,6 @@ fn create(call: &Call<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiErr
         }
     };
     let parent_hash = token_hash(&unsealed.token_key, parent_token).ok_or(ApiError::InvalidToken)?;
-    let asked = CreateRequest::parse(&call.fields())?;
     let limits = core.token_limits(unsealed, txn)?;
     let wanted = asked.authorize(&Creator {
         parent,
@@ -413,7 +371,7 @@ fn create(call: &Call<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiErr
             warnings.push(format!("Policy \"{name}\" does not exist"));
         }
     }
-    if asked.id.is_some() {
+    if !asked.id.is_empty() {
         warnings.push(
             "Supplying a custom ID for the token uses the weaker SHA1 hashing instead of the more secure \
              SHA2-256 HMAC for token obfuscation in other servers of this API; here it is hashed as any other."
@@ -422,7 +380,7 @@ fn create(call: &Call<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiErr
     }
     let mut auth = issued.auth();
     // As in Vault, empty metadata of the request is an empty object, not null.
-    if call.fields().value("meta").is_some() {
+    if asked.meta.is_some() {
         auth.metadata.get_or_insert_default();
     }
     Ok(ResponseBody::Logical(Logical { auth: Some(Box::new(auth)), warnings, ..Logical::default() }))

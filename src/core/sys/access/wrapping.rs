@@ -5,18 +5,19 @@ use bincode::{Decode, Encode};
 use serde::Serialize;
 use serde_json::{Map, Value};
 
+use super::tokens::TokenField;
 use crate::{
     core::{
         Core,
         pipeline::{
             authorization::{Audited, Caller, UncheckedCall},
-            route::{Access, Action, FieldType, FieldTypes, Route, route},
+            route::{Access, Call, Route, reads, route, writes},
         },
     },
     lease::{WRAPPING_POLICY, wrapped_path},
     logical::{
         error::ApiError,
-        fields::Fields,
+        fields::AnyFields,
         go_json,
         record::record,
         request::{
@@ -32,62 +33,56 @@ use crate::{
     token::{self, TokenHash, TokenRecord, TokenRequest, Unsealed},
 };
 
-const TOKEN: FieldTypes = &[(FieldType::String, &["token"])];
-
 const UNWRAP_PATH: &str = "sys/wrapping/unwrap";
 
 /// The endpoints below `sys/wrapping`.
-pub(in crate::core) const ROUTES: &[Route] = &[
-    route("sys/wrapping/wrap", &[Update], Access::Token, Action::Write(|call, _| wrap_data(call.request))),
-    route(
-        "sys/wrapping/lookup",
-        &[Read, Update],
-        Access::Public,
-        Action::Read(|call, txn| {
-            let (_, _, wrapped) = call.core.sent_wrapping_token(call.request, call.unsealed, txn)?;
-            Ok(ResponseBody::data(Map::from_iter([
-                ("creation_path".to_owned(), wrapped.path.as_str().into()),
-                ("creation_time".to_owned(), rfc3339(wrapped.created_ms).into()),
-                ("creation_ttl".to_owned(), wrapped.ttl_s.into()),
-            ])))
-        }),
-    )
-    .fields(TOKEN),
-    route(
-        "sys/wrapping/rewrap",
-        &[Update],
-        Access::Token,
-        Action::Write(|call, txn| {
-            let (hash, record, wrapped) = call.core.sent_wrapping_token(call.request, call.unsealed, txn)?;
-            token::revoke(txn, hash, &record)?;
-            let again = Wrapped {
-                created_ms: txn.now_ms(),
-                ttl_s: wrapped.ttl_s,
-                path: wrapped.path.clone(),
-                response: wrapped.response.clone(),
-            };
-            store_wrapped(&again, String::new(), call.unsealed, txn)
-        }),
-    )
-    .fields(TOKEN),
-    route(
-        UNWRAP_PATH,
-        &[Update],
+pub(in crate::core) fn routes() -> Vec<Route> {
+    vec![
+        route("sys/wrapping/wrap", &[Update], Access::Token, writes(wrap_data)),
+        route("sys/wrapping/lookup", &[Read, Update], Access::Public, reads(lookup)).lenient(),
+        route("sys/wrapping/rewrap", &[Update], Access::Token, writes(rewrap)).lenient(),
         // A wrapping token that unwraps itself needs no policy: see `unwraps_own_token`.
-        Access::Token,
-        Action::Write(|call, txn| {
-            let (hash, record, wrapped) = call.core.sent_wrapping_token(call.request, call.unsealed, txn)?;
-            token::revoke(txn, hash, &record)?;
-            Response::decode_result(call.request.id, &wrapped.response)?.result
-        }),
-    )
-    .fields(TOKEN),
-];
+        route(UNWRAP_PATH, &[Update], Access::Token, writes(unwrap)).lenient(),
+    ]
+}
+
+fn lookup(call: &Call<'_>, sent: TokenField, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+    let (_, _, wrapped) = sent_wrapping_token(call, &sent, txn)?;
+    Ok(ResponseBody::data(Map::from_iter([
+        ("creation_path".to_owned(), wrapped.path.as_str().into()),
+        ("creation_time".to_owned(), rfc3339(wrapped.created_ms).into()),
+        ("creation_ttl".to_owned(), wrapped.ttl_s.into()),
+    ])))
+}
+
+fn rewrap(call: &Call<'_>, sent: TokenField, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+    let (hash, record, mut wrapped) = sent_wrapping_token(call, &sent, txn)?;
+    token::revoke(txn, hash, &record)?;
+    wrapped.created_ms = txn.now_ms();
+    store_wrapped(&wrapped, String::new(), call.unsealed, txn)
+}
+
+fn unwrap(call: &Call<'_>, sent: TokenField, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+    let (hash, record, wrapped) = sent_wrapping_token(call, &sent, txn)?;
+    token::revoke(txn, hash, &record)?;
+    Response::decode_result(call.request.id, &wrapped.response)?.result
+}
+
+/// Returns the wrapping token that a request names, or else the caller's own, with its response.
+fn sent_wrapping_token(
+    call: &Call<'_>,
+    sent: &TokenField,
+    txn: &mut Transaction,
+) -> Result<(TokenHash, TokenRecord, Wrapped), ApiError> {
+    let token = Some(&sent.token).filter(|sent| !sent.is_empty()).or(call.request.token.as_ref());
+    let token = token.ok_or_else(ApiError::unauthenticated)?;
+    call.core.wrapped(token, call.unsealed, txn)?.ok_or_else(|| ApiError::invalid(INVALID))
+}
 
 /// Returns the data of a request, for a response that is then wrapped.
-fn wrap_data(request: &Request) -> Result<ResponseBody, ApiError> {
-    match request.wrap_ttl_s {
-        Some(_) => Ok(ResponseBody::data(request.data.clone())),
+fn wrap_data(call: &Call<'_>, _: AnyFields, _: &mut Transaction) -> Result<ResponseBody, ApiError> {
+    match call.request.wrap_ttl_s {
+        Some(_) => Ok(ResponseBody::data(call.request.data.clone())),
         None => Err(ApiError::invalid("endpoint requires response wrapping to be used")),
     }
 }
@@ -145,8 +140,8 @@ pub(in crate::core) fn unwraps_own_token(request: &Request) -> bool {
     }
     let own = request.token.as_ref().map(SecretString::expose);
     // The client has sent both tokens, so the time of the comparison reveals nothing.
-    match Fields(&request.data).value("token") {
-        None => true,
+    match request.data.get("token") {
+        None | Some(Value::Null) => true,
         Some(sent) => sent.as_str().is_some_and(|sent| sent.is_empty() || Some(sent) == own),
     }
 }
@@ -253,23 +248,6 @@ fn store_wrapped(
 }
 
 impl Core {
-    /// The wrapping token that a request names, or else the caller's own, with the response that it
-    /// unwraps.
-    fn sent_wrapping_token(
-        &self,
-        request: &Request,
-        unsealed: &Unsealed,
-        txn: &mut Transaction,
-    ) -> Result<(TokenHash, TokenRecord, Wrapped), ApiError> {
-        let sent = Fields(&request.data).text("token")?.filter(|token| !token.is_empty());
-        let token = match (sent, &request.token) {
-            (Some(sent), _) => SecretString::new(sent),
-            (None, Some(token)) => token.clone(),
-            (None, None) => return Err(ApiError::unauthenticated()),
-        };
-        self.wrapped(&token, unsealed, txn)?.ok_or_else(|| ApiError::invalid(INVALID))
-    }
-
     /// Handles `cubbyhole/response`: returns the wrapped response and revokes its token.
     pub(in crate::core) fn read_response(
         &self,
@@ -331,7 +309,10 @@ mod tests {
 
     use super::*;
     use crate::core::{
-        pipeline::routes::{self, ENGINE_ROUTES},
+        pipeline::{
+            route::Action,
+            routes::{self, ENGINE_ROUTES},
+        },
         test_replica::{TestNode, cluster, logical, request},
         tests::token::{Client, root},
     };
@@ -348,7 +329,7 @@ mod tests {
         let (leader, standby) = cluster();
         let mut wrapped = 0;
         for node in [&leader, &standby] {
-            for route in routes::all().chain(&ENGINE_ROUTES) {
+            for route in routes::all().chain(ENGINE_ROUTES.iter()) {
                 for operation in route.operations {
                     if matches!(route.path, "sys/seal" | "auth/token/revoke-self") {
                         continue;

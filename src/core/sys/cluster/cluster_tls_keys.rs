@@ -1,102 +1,86 @@
 //! `sys/storage/raft/keys`: the TLS keys of the cluster port and their rotation.
 
 use keystead_raft::{ClusterTlsKeys, KeyRotation, MemberKey};
+use schemars::JsonSchema;
+use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use sha2::{Digest as _, Sha256};
 
 use crate::{
-    core::{
-        Core,
-        pipeline::route::{Access, Action, FieldType, Route, route},
-    },
+    core::pipeline::route::{Access, Call, NodeCall, Route, effect, reads, reads_on_leader, route},
     logical::{
         error::ApiError,
-        fields::Fields,
-        request::{
-            Operation::{Read, Update},
-            Request,
-        },
+        fields::{NoFields, Seconds},
+        request::Operation::{Read, Update},
         response::ResponseBody,
         time::{go_duration, rfc3339},
     },
+    state::transaction::Transaction,
 };
 
 /// The endpoints for the TLS keys of the cluster port.
-pub(in crate::core) const ROUTES: &[Route] = &[
-    // The leader knows why a member still has an old key.
-    route(
-        "sys/storage/raft/keys",
-        &[Read],
-        Access::Token,
-        Action::LeaderRead(|call, txn| {
-            let keys = call.core.node.cluster_tls_keys()?;
-            Ok(ResponseBody::data(keys_data(&keys, txn.now_ms())))
-        }),
-    ),
-    route(
-        "sys/storage/raft/keys/rotate",
-        &[Update],
-        Access::Sudo,
-        Action::Effect(|core, request, _| Box::pin(core.rotate_cluster_tls_keys(request))),
-    )
-    .fields(&[(FieldType::Boolean, &["ca"])]),
-    route(
-        "sys/storage/raft/keys/config",
-        &[Read],
-        Access::Token,
-        Action::Read(|call, _| {
-            call.core.node.key_rotation().map(|rotation| ResponseBody::data(rotation_data(&rotation)))
-        }),
-    ),
-    route(
-        "sys/storage/raft/keys/config",
-        &[Update],
-        Access::Sudo,
-        Action::Effect(|core, request, _| Box::pin(core.configure_cluster_tls_keys(request))),
-    )
-    .fields(&[(FieldType::String, &["ca_interval", "interval"])]),
-];
+pub(in crate::core) fn routes() -> Vec<Route> {
+    vec![
+        // The leader knows why a member still has an old key.
+        route("sys/storage/raft/keys", &[Read], Access::Token, reads_on_leader(read_keys)).lenient(),
+        route("sys/storage/raft/keys/rotate", &[Update], Access::Sudo, effect(rotate)),
+        route("sys/storage/raft/keys/config", &[Read], Access::Token, reads(read_config)).lenient(),
+        route("sys/storage/raft/keys/config", &[Update], Access::Sudo, effect(write_config)),
+    ]
+}
 
 /// Minimum rotation interval in seconds. Every member has to learn about each new key.
 const MIN_INTERVAL_S: u64 = 3_600;
 
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(default)]
+struct RotateFields {
+    /// If true, the CA of the cluster is replaced, too.
+    ca: bool,
+}
+
 /// A change of the rotation intervals. Intervals without a value stay as they are.
-struct Change {
-    interval_s: Option<u64>,
-    ca_interval_s: Option<u64>,
+#[derive(Deserialize, JsonSchema)]
+struct IntervalFields {
+    /// Time after which the key of a member is replaced: at least 1h, or 0 for never.
+    interval: Option<Seconds>,
+    /// Time after which the CA is replaced: at least 1h, or 0 for never.
+    ca_interval: Option<Seconds>,
 }
 
-impl Change {
-    fn read(fields: &Fields<'_>) -> Result<Self, ApiError> {
-        let interval = |name: &str| {
-            let Some(given) = fields.duration_s(name)? else { return Ok(None) };
-            match u64::try_from(given) {
-                Ok(interval_s) if interval_s == 0 || interval_s >= MIN_INTERVAL_S => Ok(Some(interval_s)),
-                _ => Err(ApiError::invalid(format!("{name} must be at least 1h, or 0 for never"))),
-            }
+impl IntervalFields {
+    /// Checks the intervals. Returns the function that sets them.
+    fn into_change(self) -> Result<impl Fn(&mut KeyRotation), ApiError> {
+        let checked = |name: &str, sent: Option<Seconds>| match sent.map(|sent| u64::try_from(sent.0)) {
+            None => Ok(None),
+            Some(Ok(interval_s @ (0 | MIN_INTERVAL_S..))) => Ok(Some(interval_s)),
+            Some(_) => Err(ApiError::invalid(format!("{name} must be at least 1h, or 0 for never"))),
         };
-        Ok(Self { interval_s: interval("interval")?, ca_interval_s: interval("ca_interval")? })
-    }
-
-    fn apply(&self, rotation: &mut KeyRotation) {
-        rotation.interval_s = self.interval_s.unwrap_or(rotation.interval_s);
-        rotation.ca_interval_s = self.ca_interval_s.unwrap_or(rotation.ca_interval_s);
+        let interval_s = checked("interval", self.interval)?;
+        let ca_interval_s = checked("ca_interval", self.ca_interval)?;
+        Ok(move |rotation: &mut KeyRotation| {
+            rotation.interval_s = interval_s.unwrap_or(rotation.interval_s);
+            rotation.ca_interval_s = ca_interval_s.unwrap_or(rotation.ca_interval_s);
+        })
     }
 }
 
-impl Core {
-    async fn rotate_cluster_tls_keys(&self, request: &Request) -> Result<ResponseBody, ApiError> {
-        let ca = Fields(&request.data).flag("ca")?.unwrap_or(false);
-        self.node.rotate_cluster_tls_keys(ca).await?;
-        Ok(ResponseBody::NoContent)
-    }
+fn read_keys(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+    Ok(ResponseBody::data(keys_data(&call.core.node.cluster_tls_keys()?, txn.now_ms())))
+}
 
-    async fn configure_cluster_tls_keys(&self, request: &Request) -> Result<ResponseBody, ApiError> {
-        let change = Change::read(&Fields(&request.data))?;
-        let change = move |rotation: &mut KeyRotation| change.apply(rotation);
-        self.node.configure_key_rotation(Box::new(change)).await?;
-        Ok(ResponseBody::NoContent)
-    }
+async fn rotate(call: NodeCall<'_>, fields: RotateFields) -> Result<ResponseBody, ApiError> {
+    call.core.node.rotate_cluster_tls_keys(fields.ca).await?;
+    Ok(ResponseBody::NoContent)
+}
+
+fn read_config(call: &Call<'_>, _: NoFields, _: &mut Transaction) -> Result<ResponseBody, ApiError> {
+    Ok(ResponseBody::data(rotation_data(&call.core.node.key_rotation()?)))
+}
+
+async fn write_config(call: NodeCall<'_>, fields: IntervalFields) -> Result<ResponseBody, ApiError> {
+    call.core.node.configure_key_rotation(Box::new(fields.into_change()?)).await?;
+    Ok(ResponseBody::NoContent)
 }
 
 fn rotation_data(rotation: &KeyRotation) -> Map<String, Value> {
@@ -145,7 +129,8 @@ mod tests {
         let changed = |data: Value| {
             let data = data.as_object().cloned().unwrap();
             let mut rotation = KeyRotation::default();
-            Change::read(&Fields(&data)).map(|change| change.apply(&mut rotation)).map(|()| rotation)
+            let fields: IntervalFields = crate::logical::fields::parse(&data).unwrap();
+            fields.into_change().map(|change| change(&mut rotation)).map(|()| rotation)
         };
         let never = changed(json!({ "interval": 0 })).unwrap();
         assert_eq!((never.interval_s, never.ca_interval_s), (0, KeyRotation::default().ca_interval_s));

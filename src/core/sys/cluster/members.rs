@@ -1,17 +1,19 @@
 //! `sys/storage/raft/*`, `sys/step-down` and `sys/ha/safe-to-stop`: the members of the cluster.
 
 use keystead_raft::{AutopilotConfig, AutopilotState, MembershipError, ServerState};
+use schemars::JsonSchema;
+use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
 use crate::{
     core::{
         Core,
-        pipeline::route::{Access, Action, FieldType, FieldTypes, Route, route},
+        pipeline::route::{Access, Call, NodeCall, Route, effect, reads, reads_on_leader, route},
         settings::RAFT,
     },
     logical::{
         error::ApiError,
-        fields::Fields,
+        fields::{AnyFields, NoFields, Seconds},
         request::{
             Operation::{Read, Update},
             Request,
@@ -19,231 +21,185 @@ use crate::{
         response::ResponseBody,
         time::{go_duration, go_duration_exact, rfc3339},
     },
+    state::transaction::Transaction,
 };
 
-const SERVER_ID: FieldTypes = &[(FieldType::String, &["server_id"])];
+const AUTOPILOT_PATH: &str = "sys/storage/raft/autopilot/configuration";
 const SAFE_TO_STOP_PATH: &str = "sys/ha/safe-to-stop";
 
 /// The endpoints that show and change the members of the cluster.
-pub(in crate::core) const ROUTES: &[Route] = &[
-    route(
-        "sys/storage/raft/bootstrap/challenge",
-        &[Update],
-        Access::Public,
-        Action::Effect(|core, request, _| {
-            Box::pin(
-                async move { core.node.raft_challenge(request.data.clone()).await.map(ResponseBody::data) },
-            )
-        }),
-    ),
-    route(
-        "sys/storage/raft/bootstrap/answer",
-        &[Update],
-        Access::Public,
-        Action::Effect(|core, request, _| {
-            Box::pin(async move { core.node.raft_answer(request.data.clone()).await.map(ResponseBody::data) })
-        }),
-    ),
-    route(
-        "sys/storage/raft/configuration",
-        &[Read],
-        Access::Token,
-        Action::Read(|call, _| call.core.raft_configuration()),
-    )
-    .only_fields(&[]),
-    route(
-        "sys/storage/raft/remove-peer",
-        &[Update],
-        Access::Token,
-        Action::Effect(|core, request, _| {
-            Box::pin(async move { done(core.node.remove_peer(server_id(request)?).await) })
-        }),
-    )
-    .fields(SERVER_ID),
-    route(
-        "sys/storage/raft/promote",
-        &[Update],
-        Access::Token,
-        Action::Effect(|core, request, _| {
-            Box::pin(async move { done(core.node.promote(server_id(request)?).await) })
-        }),
-    )
-    .fields(SERVER_ID),
-    route(
-        "sys/storage/raft/demote",
-        &[Update],
-        Access::Token,
-        Action::Effect(|core, request, _| {
-            Box::pin(async move { done(core.node.demote(server_id(request)?).await) })
-        }),
-    )
-    .fields(SERVER_ID),
-    route(
-        "sys/storage/raft/verify",
-        &[Update],
-        Access::Sudo,
-        Action::Effect(|core, request, _| Box::pin(core.verify_members(request))),
-    )
-    .fields(&[(FieldType::Boolean, &["scrub"])]),
-    route(
-        "sys/storage/raft/autopilot/configuration",
-        &[Read],
-        Access::Token,
-        Action::Read(|call, _| {
-            call.core.node.autopilot_config().map(|config| ResponseBody::data(config_data(&config)))
-        }),
-    ),
-    route(
-        "sys/storage/raft/autopilot/configuration",
-        &[Update],
-        Access::Token,
-        Action::Effect(|core, request, _| Box::pin(core.configure_autopilot(request))),
-    )
-    .fields(&[
-        (FieldType::Boolean, &["cleanup_dead_servers"]),
-        (FieldType::Integer, &["max_trailing_logs", "min_quorum"]),
-        (
-            FieldType::String,
-            &["last_contact_threshold", "dead_server_last_contact_threshold", "server_stabilization_time"],
-        ),
-    ]),
-    // The leader knows the last index of every member.
-    route(
-        "sys/storage/raft/autopilot/state",
-        &[Read],
-        Access::Token,
-        Action::LeaderRead(|call, _| {
-            call.core.node.autopilot_state().map(|state| ResponseBody::data(state_data(&state)))
-        }),
-    ),
-    route(
-        "sys/step-down",
-        &[Update],
-        Access::Sudo,
-        Action::Effect(|core, request, _| Box::pin(core.step_down(request))),
-    ),
-    route(
-        SAFE_TO_STOP_PATH,
-        &[Read],
-        Access::Token,
-        Action::Effect(|core, request, _| Box::pin(core.safe_to_stop(request))),
-    )
-    .only_fields(&[(FieldType::String, &["node"])]),
-];
+pub(in crate::core) fn routes() -> Vec<Route> {
+    vec![
+        route("sys/storage/raft/bootstrap/challenge", &[Update], Access::Public, effect(challenge)),
+        route("sys/storage/raft/bootstrap/answer", &[Update], Access::Public, effect(answer)),
+        route("sys/storage/raft/configuration", &[Read], Access::Token, reads(raft_configuration)),
+        route("sys/storage/raft/remove-peer", &[Update], Access::Token, effect(remove_peer)),
+        route("sys/storage/raft/promote", &[Update], Access::Token, effect(promote)),
+        route("sys/storage/raft/demote", &[Update], Access::Token, effect(demote)),
+        route("sys/storage/raft/verify", &[Update], Access::Sudo, effect(verify_members)).lenient(),
+        route(AUTOPILOT_PATH, &[Read], Access::Token, reads(read_autopilot)).lenient(),
+        route(AUTOPILOT_PATH, &[Update], Access::Token, effect(configure_autopilot)),
+        // The leader knows the last index of every member.
+        route("sys/storage/raft/autopilot/state", &[Read], Access::Token, reads_on_leader(state)).lenient(),
+        route("sys/step-down", &[Update], Access::Sudo, effect(step_down)),
+        route(SAFE_TO_STOP_PATH, &[Read], Access::Token, effect(safe_to_stop)),
+    ]
+}
 
-/// The `server_id` of a request.
-fn server_id(request: &Request) -> Result<String, ApiError> {
-    match Fields(&request.data).text_or_empty("server_id")? {
-        id if id.is_empty() => Err(ApiError::invalid("no server id provided")),
-        id => Ok(id),
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(default)]
+struct MemberFields {
+    /// Node id of the member.
+    server_id: String,
+}
+
+impl MemberFields {
+    fn required(self) -> Result<String, ApiError> {
+        match self.server_id.is_empty() {
+            true => Err(ApiError::invalid("no server id provided")),
+            false => Ok(self.server_id),
+        }
     }
+}
+
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(default)]
+struct VerifyFields {
+    /// If true, each member reads all of its records from the disk.
+    scrub: bool,
+}
+
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(default)]
+struct SafeToStopFields {
+    /// Node id of the member. The default is the node that receives the request.
+    node: String,
+}
+
+async fn challenge(call: NodeCall<'_>, _: AnyFields) -> Result<ResponseBody, ApiError> {
+    call.core.node.raft_challenge(call.request.data.clone()).await.map(ResponseBody::data)
+}
+
+async fn answer(call: NodeCall<'_>, _: AnyFields) -> Result<ResponseBody, ApiError> {
+    call.core.node.raft_answer(call.request.data.clone()).await.map(ResponseBody::data)
+}
+
+async fn remove_peer(call: NodeCall<'_>, member: MemberFields) -> Result<ResponseBody, ApiError> {
+    done(call.core.node.remove_peer(member.required()?).await)
+}
+
+async fn promote(call: NodeCall<'_>, member: MemberFields) -> Result<ResponseBody, ApiError> {
+    done(call.core.node.promote(member.required()?).await)
+}
+
+async fn demote(call: NodeCall<'_>, member: MemberFields) -> Result<ResponseBody, ApiError> {
+    done(call.core.node.demote(member.required()?).await)
 }
 
 fn done(result: Result<(), ApiError>) -> Result<ResponseBody, ApiError> {
     result.map(|()| ResponseBody::NoContent)
 }
 
+async fn step_down(call: NodeCall<'_>, _: NoFields) -> Result<ResponseBody, ApiError> {
+    // A retried request comes to the next leader, so the first one has stepped down. A single
+    // node with its own storage has no other node to hand over to.
+    if call.request.retry || call.core.settings.storage_type != RAFT {
+        return Ok(ResponseBody::NoContent);
+    }
+    done(call.core.node.step_down().await)
+}
+
+fn read_autopilot(call: &Call<'_>, _: NoFields, _: &mut Transaction) -> Result<ResponseBody, ApiError> {
+    Ok(ResponseBody::data(config_data(&call.core.node.autopilot_config()?)))
+}
+
+fn state(call: &Call<'_>, _: NoFields, _: &mut Transaction) -> Result<ResponseBody, ApiError> {
+    Ok(ResponseBody::data(state_data(&call.core.node.autopilot_state()?)))
+}
+
+async fn configure_autopilot(call: NodeCall<'_>, fields: AutopilotFields) -> Result<ResponseBody, ApiError> {
+    let apply = fields.into_change()?;
+    let change = move |config: &mut AutopilotConfig| {
+        apply(config);
+        config.check().map_err(MembershipError::Invalid)
+    };
+    done(call.core.node.configure_autopilot(Box::new(change)).await)
+}
+
+fn raft_configuration(call: &Call<'_>, _: NoFields, _: &mut Transaction) -> Result<ResponseBody, ApiError> {
+    if call.core.settings.storage_type != RAFT {
+        return Err(ApiError::invalid("raft storage is not in use"));
+    }
+    let servers: Vec<Value> = call
+        .core
+        .node
+        .raft_configuration()?
+        .into_iter()
+        .map(|server| {
+            let mut fields = json!({
+                "address": server.address,
+                "leader": server.leader,
+                "node_id": server.node_id,
+                "protocol_version": "3",
+                "voter": server.voter,
+            });
+            if let Some(silent) = server.since_contact {
+                fields["silent_for"] =
+                    go_duration(i64::try_from(silent.as_secs()).unwrap_or(i64::MAX)).into();
+            }
+            fields
+        })
+        .collect();
+    Ok(ResponseBody::data(Map::from_iter([("config".to_owned(), json!({ "index": 0, "servers": servers }))])))
+}
+
+/// Compares the states of all members.
+async fn verify_members(call: NodeCall<'_>, fields: VerifyFields) -> Result<ResponseBody, ApiError> {
+    let scrub = fields.scrub;
+    let verified = call.core.node.verify_members(scrub).await?;
+    let agreed = verified.agreed();
+    let servers: Vec<Value> = verified
+        .members
+        .iter()
+        .map(|member| {
+            let (digest, error) = match &member.digest {
+                Ok(digest) => (hex::encode(digest), String::new()),
+                Err(error) => (String::new(), error.clone()),
+            };
+            let agrees = member.digest.as_ref().ok() == agreed.as_ref() && agreed.is_some();
+            json!({ "node_id": member.node_id, "digest": digest, "agrees": agrees, "error": error })
+        })
+        .collect();
+    let agree = servers.iter().all(|server| server["agrees"] == true);
+    let differ = verified.differs();
+    tracing::info!(index = verified.index, scrub, agree, differ, "the states of all members were compared");
+    let data = json!({
+        "index": verified.index,
+        "agree": agree,
+        "majority": agreed.is_some(),
+        "scrubbed": scrub,
+        "servers": servers,
+    });
+    Ok(ResponseBody::data(data.as_object().cloned().unwrap_or_default()))
+}
+
+/// Tells whether a member may be stopped, from a fresh response of each member.
+async fn safe_to_stop(call: NodeCall<'_>, fields: SafeToStopFields) -> Result<ResponseBody, ApiError> {
+    let safety = call.core.node.safe_to_stop(&fields.node).await?;
+    let safety = safety.ok_or_else(|| {
+        ApiError::invalid("no member has this node id; sys/storage/raft/configuration lists them")
+    })?;
+    let data = json!({
+        "leader": safety.leads,
+        "node_id": safety.node_id,
+        "reasons": safety.reasons,
+        "safe": safety.reasons.is_empty(),
+        "warnings": safety.warnings,
+    });
+    Ok(ResponseBody::data(data.as_object().cloned().unwrap_or_default()))
+}
+
 impl Core {
-    async fn step_down(&self, request: &Request) -> Result<ResponseBody, ApiError> {
-        // A retried request comes to the next leader, so the first one has stepped down. A single
-        // node with its own storage has no other node to hand over to.
-        if request.retry || self.settings.storage_type != RAFT {
-            return Ok(ResponseBody::NoContent);
-        }
-        done(self.node.step_down().await)
-    }
-
-    async fn configure_autopilot(&self, request: &Request) -> Result<ResponseBody, ApiError> {
-        let fields = AutopilotFields::read(&Fields(&request.data))?;
-        let change = move |config: &mut AutopilotConfig| {
-            fields.apply(config);
-            config.check().map_err(MembershipError::Invalid)
-        };
-        done(self.node.configure_autopilot(Box::new(change)).await)
-    }
-
-    fn raft_configuration(&self) -> Result<ResponseBody, ApiError> {
-        if self.settings.storage_type != RAFT {
-            return Err(ApiError::invalid("raft storage is not in use"));
-        }
-        let servers: Vec<Value> = self
-            .node
-            .raft_configuration()?
-            .into_iter()
-            .map(|server| {
-                let mut fields = json!({
-                    "address": server.address,
-                    "leader": server.leader,
-                    "node_id": server.node_id,
-                    "protocol_version": "3",
-                    "voter": server.voter,
-                });
-                if let Some(silent) = server.since_contact {
-                    fields["silent_for"] =
-                        go_duration(i64::try_from(silent.as_secs()).unwrap_or(i64::MAX)).into();
-                }
-                fields
-            })
-            .collect();
-        Ok(ResponseBody::data(Map::from_iter([(
-            "config".to_owned(),
-            json!({ "index": 0, "servers": servers }),
-        )])))
-    }
-
-    /// Compares the states of all members.
-    async fn verify_members(&self, request: &Request) -> Result<ResponseBody, ApiError> {
-        let scrub = Fields(&request.data).flag("scrub")?.unwrap_or(false);
-        let verified = self.node.verify_members(scrub).await?;
-        let agreed = verified.agreed();
-        let servers: Vec<Value> = verified
-            .members
-            .iter()
-            .map(|member| {
-                let (digest, error) = match &member.digest {
-                    Ok(digest) => (hex::encode(digest), String::new()),
-                    Err(error) => (String::new(), error.clone()),
-                };
-                let agrees = member.digest.as_ref().ok() == agreed.as_ref() && agreed.is_some();
-                json!({ "node_id": member.node_id, "digest": digest, "agrees": agrees, "error": error })
-            })
-            .collect();
-        let agree = servers.iter().all(|server| server["agrees"] == true);
-        let differ = verified.differs();
-        tracing::info!(
-            index = verified.index,
-            scrub,
-            agree,
-            differ,
-            "the states of all members were compared"
-        );
-        let data = json!({
-            "index": verified.index,
-            "agree": agree,
-            "majority": agreed.is_some(),
-            "scrubbed": scrub,
-            "servers": servers,
-        });
-        Ok(ResponseBody::data(data.as_object().cloned().unwrap_or_default()))
-    }
-
-    /// Tells whether a member may be stopped, from a fresh response of each member.
-    async fn safe_to_stop(&self, request: &Request) -> Result<ResponseBody, ApiError> {
-        let node_id = Fields(&request.data).text_or_empty("node")?;
-        let safety = self.node.safe_to_stop(&node_id).await?;
-        let safety = safety.ok_or_else(|| {
-            ApiError::invalid("no member has this node id; sys/storage/raft/configuration lists them")
-        })?;
-        let data = json!({
-            "leader": safety.leads,
-            "node_id": safety.node_id,
-            "reasons": safety.reasons,
-            "safe": safety.reasons.is_empty(),
-            "warnings": safety.warnings,
-        });
-        Ok(ResponseBody::data(data.as_object().cloned().unwrap_or_default()))
-    }
-
     /// Adds the name of this node to a `sys/ha/safe-to-stop` request without one.
     ///
     /// The leader could not know which node received the request.
@@ -251,7 +207,7 @@ impl Core {
         if route.path != SAFE_TO_STOP_PATH {
             return;
         }
-        let named = Fields(&request.data).text_or_empty("node").is_ok_and(|node| !node.is_empty());
+        let named = request.fields().is_ok_and(|sent: SafeToStopFields| !sent.node.is_empty());
         if !named {
             let node_id = self.node.node_id();
             let joint = if request.uri.contains('?') { '&' } else { '?' };
@@ -271,50 +227,49 @@ fn in_query(node_id: &str) -> percent_encoding::PercentEncode<'_> {
 }
 
 /// The fields of a change of autopilot's configuration. Fields without a value stay as they are.
+#[derive(Deserialize, JsonSchema)]
 struct AutopilotFields {
+    /// If true, autopilot removes dead members.
     cleanup_dead_servers: Option<bool>,
-    last_contact_threshold_ms: Option<u64>,
-    dead_server_threshold_ms: Option<u64>,
-    max_trailing_logs: Option<u64>,
-    min_quorum: Option<u64>,
-    server_stabilization_ms: Option<u64>,
+    /// Time without contact to the leader after which a member is unhealthy.
+    last_contact_threshold: Option<Seconds>,
+    /// Time without contact to the leader after which a member is dead.
+    dead_server_last_contact_threshold: Option<Seconds>,
+    /// Number of log entries that a healthy member may lag behind.
+    max_trailing_logs: Option<i64>,
+    /// Number of voters below which autopilot removes no member.
+    min_quorum: Option<i64>,
+    /// Time for which a new member must be healthy before it becomes a voter.
+    server_stabilization_time: Option<Seconds>,
+    #[schemars(skip)]
+    disable_upgrade_migration: Option<Value>,
 }
 
 impl AutopilotFields {
-    fn read(fields: &Fields<'_>) -> Result<Self, ApiError> {
-        let negative = |name: &str| ApiError::invalid(format!("{name} must not be negative"));
-        let ms = |name: &str| {
-            let given = fields.duration_s(name)?;
-            let ms = given.map(|s| u64::try_from(s).map(|s| s.saturating_mul(1_000)));
-            ms.transpose().map_err(|_| negative(name))
-        };
-        let count = |name: &str| {
-            let given = fields.integer(name)?;
-            given.map(u64::try_from).transpose().map_err(|_| negative(name))
-        };
-        if fields.value("disable_upgrade_migration").is_some() {
+    /// Checks the fields. Returns the function that sets them.
+    fn into_change(self) -> Result<impl Fn(&mut AutopilotConfig), ApiError> {
+        if self.disable_upgrade_migration.is_some() {
             return Err(ApiError::invalid("disable_upgrade_migration is only available in Vault Enterprise"));
         }
-        Ok(Self {
-            cleanup_dead_servers: fields.flag("cleanup_dead_servers")?,
-            last_contact_threshold_ms: ms("last_contact_threshold")?,
-            dead_server_threshold_ms: ms("dead_server_last_contact_threshold")?,
-            max_trailing_logs: count("max_trailing_logs")?,
-            min_quorum: count("min_quorum")?,
-            server_stabilization_ms: ms("server_stabilization_time")?,
+        let count = |name: &str, sent: Option<i64>| {
+            let negative = |_| ApiError::invalid(format!("{name} must not be negative"));
+            sent.map(u64::try_from).transpose().map_err(negative)
+        };
+        let ms = |name: &str, sent: Option<Seconds>| count(name, sent.map(|s| s.0.saturating_mul(1_000)));
+        let last_contact_ms = ms("last_contact_threshold", self.last_contact_threshold)?;
+        let dead_ms = ms("dead_server_last_contact_threshold", self.dead_server_last_contact_threshold)?;
+        let max_trailing_logs = count("max_trailing_logs", self.max_trailing_logs)?;
+        let min_quorum = count("min_quorum", self.min_quorum)?;
+        let stabilization_ms = ms("server_stabilization_time", self.server_stabilization_time)?;
+        let cleanup = self.cleanup_dead_servers;
+        Ok(move |config: &mut AutopilotConfig| {
+            config.cleanup_dead_servers = cleanup.unwrap_or(config.cleanup_dead_servers);
+            config.last_contact_threshold_ms = last_contact_ms.unwrap_or(config.last_contact_threshold_ms);
+            config.dead_server_threshold_ms = dead_ms.unwrap_or(config.dead_server_threshold_ms);
+            config.max_trailing_logs = max_trailing_logs.unwrap_or(config.max_trailing_logs);
+            config.min_quorum = min_quorum.unwrap_or(config.min_quorum);
+            config.server_stabilization_ms = stabilization_ms.unwrap_or(config.server_stabilization_ms);
         })
-    }
-
-    fn apply(&self, config: &mut AutopilotConfig) {
-        fn set<T: Copy>(place: &mut T, given: Option<T>) {
-            *place = given.unwrap_or(*place);
-        }
-        set(&mut config.cleanup_dead_servers, self.cleanup_dead_servers);
-        set(&mut config.last_contact_threshold_ms, self.last_contact_threshold_ms);
-        set(&mut config.dead_server_threshold_ms, self.dead_server_threshold_ms);
-        set(&mut config.max_trailing_logs, self.max_trailing_logs);
-        set(&mut config.min_quorum, self.min_quorum);
-        set(&mut config.server_stabilization_ms, self.server_stabilization_ms);
     }
 }
 
@@ -383,9 +338,10 @@ mod tests {
 
     fn changed(data: Value) -> Result<AutopilotConfig, String> {
         let data = data.as_object().cloned().unwrap();
-        let change = AutopilotFields::read(&Fields(&data)).map_err(|error| error.to_string())?;
+        let change = crate::logical::fields::parse(&data).and_then(AutopilotFields::into_change);
+        let change = change.map_err(|error| error.to_string())?;
         let mut config = AutopilotConfig::default();
-        change.apply(&mut config);
+        change(&mut config);
         config.check().map(|()| config)
     }
 
@@ -397,10 +353,10 @@ mod tests {
         let data = config_data(&changed(json!({ "dead_server_last_contact_threshold": "90m" })).unwrap());
         assert_eq!(data["dead_server_last_contact_threshold"], "1h30m0s");
         assert_eq!(data["last_contact_threshold"], "10s");
-        let route = ROUTES
-            .iter()
+        let route = routes()
+            .into_iter()
             .find(|route| route.path.ends_with("autopilot/configuration") && route.operations == [Update]);
-        let fields = route.unwrap().body_schema()["properties"].as_object().unwrap().clone();
+        let fields = route.unwrap().fields.body_schema()["properties"].as_object().unwrap().clone();
         // The only value of this one is that of Vault's free edition.
         let shown = data.keys().filter(|name| *name != "disable_upgrade_migration");
         assert!(shown.eq(fields.keys()));

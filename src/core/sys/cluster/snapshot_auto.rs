@@ -12,18 +12,20 @@ use std::{
 
 use bincode::{Decode, Encode};
 use keystead_raft::ProposeOutcome;
+use schemars::JsonSchema;
+use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
 use crate::{
     barrier::MountId,
     core::{
         Core,
-        pipeline::route::{Access, Action, Call, FieldType, Route, route},
+        pipeline::route::{Access, Call, Route, reads, route, writes},
     },
     framework::list_response,
     logical::{
         error::ApiError,
-        fields::Fields,
+        fields::{NoFields, Seconds},
         record::record,
         request::{
             Operation::{Delete, List, Read, Update},
@@ -32,6 +34,7 @@ use crate::{
         response::{Response, ResponseBody},
         time::{ZERO_TIME, rfc3339},
     },
+    secret::SecretString,
     state::transaction::Transaction,
 };
 
@@ -48,19 +51,65 @@ const CONFIG_PATH: &str = "sys/storage/raft/snapshot-auto/config";
 const STATUS_PATH: &str = "sys/storage/raft/snapshot-auto/status";
 
 /// The endpoints for scheduled snapshots.
-pub(in crate::core) const ROUTES: &[Route] = &[
-    route("sys/storage/raft/snapshot-auto/config", &[List], Access::Sudo, Action::Read(list_schedules)),
-    route("sys/storage/raft/snapshot-auto/config/", &[List], Access::Sudo, Action::Read(list_schedules)),
-    route("sys/storage/raft/snapshot-auto/config/*", &[Read], Access::Sudo, Action::Read(read_schedule)),
-    route("sys/storage/raft/snapshot-auto/config/*", &[Update], Access::Sudo, Action::Write(write_schedule))
-        .fields(&[
-            (FieldType::String, &["interval", "retain_age", "path_prefix", "file_prefix", "storage_type"]),
-            (FieldType::Integer, &["retain", "local_max_space"]),
-            (FieldType::Boolean, &["test_restore"]),
-        ]),
-    route("sys/storage/raft/snapshot-auto/config/*", &[Delete], Access::Sudo, Action::Write(delete_schedule)),
-    route("sys/storage/raft/snapshot-auto/status/*", &[Read], Access::Token, Action::Read(read_status)),
-];
+pub(in crate::core) fn routes() -> Vec<Route> {
+    const SCHEDULE: &str = "sys/storage/raft/snapshot-auto/config/*";
+    let routes = [
+        route(CONFIG_PATH, &[List], Access::Sudo, reads(list_schedules)),
+        route(SCHEDULE, &[Read], Access::Sudo, reads(read_schedule)),
+        route(SCHEDULE, &[Update], Access::Sudo, writes(write_schedule)),
+        route(SCHEDULE, &[Delete], Access::Sudo, writes(delete_schedule)),
+        route("sys/storage/raft/snapshot-auto/status/*", &[Read], Access::Token, reads(read_status)),
+    ];
+    routes.map(Route::lenient).into()
+}
+
+#[derive(Deserialize, JsonSchema)]
+struct ScheduleFields {
+    /// Where the snapshots are stored: local or aws-s3.
+    storage_type: Option<String>,
+    /// Time from the start of a snapshot to the start of the next.
+    interval: Option<Seconds>,
+    /// Number of snapshots to keep. The default is 1.
+    retain: Option<i64>,
+    /// Age at which a snapshot is deleted, except the newest one. 0 is never.
+    retain_age: Option<Seconds>,
+    /// The directory, or the prefix of the object names.
+    path_prefix: Option<String>,
+    /// The prefix of the file names.
+    file_prefix: Option<String>,
+    /// If true, each snapshot is read back and checked after it was stored.
+    test_restore: Option<bool>,
+    /// Maximum size of all snapshots in a local directory, in bytes. 0 is no limit.
+    local_max_space: Option<i64>,
+}
+
+#[derive(Deserialize, JsonSchema)]
+struct S3Fields {
+    /// Name of the bucket.
+    aws_s3_bucket: Option<String>,
+    /// Region of the bucket.
+    aws_s3_region: Option<String>,
+    /// URL or host of the store, if it is not the default of the region.
+    aws_s3_endpoint: Option<String>,
+    /// CA certificate of the store, PEM. The default is the CAs of the system.
+    aws_s3_ca_cert: Option<String>,
+    /// If true, the store is reached with plain HTTP.
+    aws_s3_disable_tls: Option<bool>,
+    /// If true, the URL has the bucket in its path instead of its host.
+    aws_s3_force_path_style: Option<bool>,
+    /// The access key.
+    aws_access_key_id: Option<String>,
+    /// The secret access key. It is never returned.
+    aws_secret_access_key: Option<SecretString>,
+    /// The session token. It is never returned.
+    aws_session_token: Option<SecretString>,
+    #[schemars(skip)]
+    aws_s3_enable_kms: Option<Value>,
+    #[schemars(skip)]
+    aws_s3_server_side_encryption: Option<Value>,
+    #[schemars(skip)]
+    aws_s3_kms_key: Option<Value>,
+}
 
 /// Where scheduled snapshots are stored: in a local directory or in an S3 bucket.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
@@ -190,8 +239,8 @@ impl Schedule {
         status.consecutive_errors > 0 && overdue
     }
 
-    fn read(fields: &Fields<'_>, before: Option<Self>) -> Result<Self, ApiError> {
-        let target = fields.text("storage_type")?.map(|kind| Target::begin(&kind)).transpose()?;
+    fn read((fields, s3_fields): (ScheduleFields, S3Fields), before: Option<Self>) -> Result<Self, ApiError> {
+        let target = fields.storage_type.map(|kind| Target::begin(&kind)).transpose()?;
         let mut schedule = match (before, target) {
             (Some(before), Some(target)) if discriminant(&before.target) != discriminant(&target) => {
                 // The path has another meaning for the other type.
@@ -201,26 +250,26 @@ impl Schedule {
             (None, Some(target)) => Self::begin(target),
             (None, None) => return Err(ApiError::invalid("storage_type is required: local or aws-s3")),
         };
-        if let Some(interval) = fields.duration_s("interval")? {
+        if let Some(Seconds(interval)) = fields.interval {
             schedule.interval_s = u64::try_from(interval)
                 .ok()
                 .filter(|interval| *interval > 0)
                 .ok_or_else(|| ApiError::invalid("interval must be a positive number of seconds"))?;
         }
-        if let Some(retain) = fields.integer("retain")? {
+        if let Some(retain) = fields.retain {
             if !(1..=MAX_RETAIN).contains(&retain) {
                 return Err(ApiError::invalid(format!("retain must be in the range [1, {MAX_RETAIN}]")));
             }
             schedule.retain = retain.unsigned_abs();
         }
-        if let Some(age) = fields.duration_s("retain_age")? {
+        if let Some(Seconds(age)) = fields.retain_age {
             schedule.retain_age_s =
                 u64::try_from(age).map_err(|_| ApiError::invalid("retain_age must not be negative"))?;
         }
-        if let Some(prefix) = fields.text("path_prefix")? {
+        if let Some(prefix) = fields.path_prefix {
             schedule.path_prefix = prefix;
         }
-        if let Some(prefix) = fields.text("file_prefix")? {
+        if let Some(prefix) = fields.file_prefix {
             let good = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
             if prefix.is_empty() || prefix.len() > MAX_PREFIX || !prefix.chars().all(good) {
                 return Err(ApiError::invalid(format!(
@@ -229,17 +278,17 @@ impl Schedule {
             }
             schedule.file_prefix = prefix;
         }
-        if let Some(test) = fields.flag("test_restore")? {
+        if let Some(test) = fields.test_restore {
             schedule.test_restore = test;
         }
         match &mut schedule.target {
             Target::Local { max_space_bytes } => {
-                if let Some(max) = fields.integer("local_max_space")? {
+                if let Some(max) = fields.local_max_space {
                     *max_space_bytes = u64::try_from(max)
                         .map_err(|_| ApiError::invalid("local_max_space must not be negative"))?;
                 }
             }
-            Target::S3(s3) => s3.read(fields)?,
+            Target::S3(s3) => s3.read(s3_fields)?,
         }
         schedule.check()?;
         Ok(schedule)
@@ -305,30 +354,29 @@ impl Schedule {
 }
 
 impl S3 {
-    fn read(&mut self, fields: &Fields<'_>) -> Result<(), ApiError> {
-        for (name, field) in [
-            ("aws_s3_bucket", &mut self.bucket),
-            ("aws_s3_region", &mut self.region),
-            ("aws_s3_endpoint", &mut self.endpoint),
-            ("aws_s3_ca_cert", &mut self.ca_cert),
-            ("aws_access_key_id", &mut self.access_key_id),
-            ("aws_secret_access_key", &mut self.secret_access_key),
-            ("aws_session_token", &mut self.session_token),
+    fn read(&mut self, fields: S3Fields) -> Result<(), ApiError> {
+        let exposed = |secret: SecretString| secret.expose().to_owned();
+        for (sent, field) in [
+            (fields.aws_s3_bucket, &mut self.bucket),
+            (fields.aws_s3_region, &mut self.region),
+            (fields.aws_s3_endpoint, &mut self.endpoint),
+            (fields.aws_s3_ca_cert, &mut self.ca_cert),
+            (fields.aws_access_key_id, &mut self.access_key_id),
+            (fields.aws_secret_access_key.map(exposed), &mut self.secret_access_key),
+            (fields.aws_session_token.map(exposed), &mut self.session_token),
         ] {
-            if let Some(text) = fields.text(name)? {
+            if let Some(text) = sent {
                 *field = text;
             }
         }
-        for (name, field) in [
-            ("aws_s3_disable_tls", &mut self.disable_tls),
-            ("aws_s3_force_path_style", &mut self.force_path_style),
+        self.disable_tls = fields.aws_s3_disable_tls.unwrap_or(self.disable_tls);
+        self.force_path_style = fields.aws_s3_force_path_style.unwrap_or(self.force_path_style);
+        for (unknown, sent) in [
+            ("aws_s3_enable_kms", fields.aws_s3_enable_kms),
+            ("aws_s3_server_side_encryption", fields.aws_s3_server_side_encryption),
+            ("aws_s3_kms_key", fields.aws_s3_kms_key),
         ] {
-            if let Some(flag) = fields.flag(name)? {
-                *field = flag;
-            }
-        }
-        for unknown in ["aws_s3_enable_kms", "aws_s3_server_side_encryption", "aws_s3_kms_key"] {
-            if fields.value(unknown).is_some() {
+            if sent.is_some() {
                 return Err(ApiError::invalid(format!(
                     "{unknown} is not supported: snapshots are already encrypted; to encrypt them again, set a default for the bucket"
                 )));
@@ -356,18 +404,22 @@ impl ScheduleStatus {
     }
 }
 
-fn list_schedules(call: &Call<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn list_schedules(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
     list_response(txn.list_page(MountId::VAULT, &FOLDER, &call.request.page()?)?)
 }
 
-fn read_schedule(call: &Call<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn read_schedule(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
     let schedule = load(txn, schedule_name(call, CONFIG_PATH)?)?;
     Ok(ResponseBody::data(schedule.ok_or(ApiError::NotFound)?.to_json()))
 }
 
-fn write_schedule(call: &Call<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn write_schedule(
+    call: &Call<'_>,
+    fields: (ScheduleFields, S3Fields),
+    txn: &mut Transaction,
+) -> Result<ResponseBody, ApiError> {
     let name = schedule_name(call, CONFIG_PATH)?;
-    let schedule = Schedule::read(&call.fields(), load(txn, name)?)?;
+    let schedule = Schedule::read(fields, load(txn, name)?)?;
     if matches!(schedule.target, Target::Local { .. }) {
         call.core.node.check_snapshot_directory(Path::new(&schedule.path_prefix))?;
     }
@@ -375,14 +427,14 @@ fn write_schedule(call: &Call<'_>, txn: &mut Transaction) -> Result<ResponseBody
     Ok(ResponseBody::NoContent)
 }
 
-fn delete_schedule(call: &Call<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn delete_schedule(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
     let name = schedule_name(call, CONFIG_PATH)?;
     txn.delete(MountId::VAULT, &below(FOLDER, name))?;
     txn.delete(MountId::VAULT, &below(STATUS, name))?;
     Ok(ResponseBody::NoContent)
 }
 
-fn read_status(call: &Call<'_>, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn read_status(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
     let name = schedule_name(call, STATUS_PATH)?;
     let schedule = load(txn, name)?.ok_or(ApiError::NotFound)?;
     Ok(ResponseBody::data(status(txn, name)?.to_json(&schedule)))
@@ -462,7 +514,7 @@ mod tests {
     use super::*;
 
     fn read(fields: Value, before: Option<Schedule>) -> Result<Schedule, ApiError> {
-        Schedule::read(&Fields(fields.as_object().unwrap()), before)
+        Schedule::read(crate::logical::fields::parse(fields.as_object().unwrap())?, before)
     }
 
     fn local() -> Value {

@@ -11,12 +11,13 @@ use crate::{
         pipeline::{
             authorization::UseLimit,
             context::{RequestContext, Upload},
-            route::{Access, Action, Route, route},
+            route::{Access, NodeCall, Route, effect, on_node, route},
             routes,
         },
     },
     logical::{
         error::ApiError,
+        fields::NoFields,
         request::{
             Operation::{Read, Update},
             Request,
@@ -29,22 +30,22 @@ use crate::{
 // As in Vault, a policy that names the path is enough, without `sudo`: the tokens of backup jobs
 // have nothing more.
 /// The endpoints that save and restore a snapshot.
-pub(in crate::core) const ROUTES: &[Route] = &[
-    route(
-        "sys/storage/raft/snapshot",
-        &[Read],
-        Access::Token,
+pub(in crate::core) fn routes() -> Vec<Route> {
+    vec![
         // Every node has the whole state.
-        Action::Node(|core, _, _| {
-            Box::pin(async move { core.node.save_snapshot().await.map(ResponseBody::Download) })
-        }),
-    ),
-    route("sys/storage/raft/snapshot", &[Update], Access::Token, RESTORE),
-    route("sys/storage/raft/snapshot-force", &[Update], Access::Token, RESTORE),
-];
+        route("sys/storage/raft/snapshot", &[Read], Access::Token, on_node(save)),
+        route("sys/storage/raft/snapshot", &[Update], Access::Token, effect(restore)),
+        route("sys/storage/raft/snapshot-force", &[Update], Access::Token, effect(restore)),
+    ]
+}
 
-const RESTORE: Action =
-    Action::Effect(|core, request, context| Box::pin(core.restore_snapshot(request, context)));
+async fn save(call: NodeCall<'_>, _: NoFields) -> Result<ResponseBody, ApiError> {
+    call.core.node.save_snapshot().await.map(ResponseBody::Download)
+}
+
+async fn restore(call: NodeCall<'_>, _: NoFields) -> Result<ResponseBody, ApiError> {
+    call.core.restore_snapshot(call.request, call.context).await
+}
 
 /// Whether the body of a request is a snapshot to restore.
 pub fn is_upload(request: &Request) -> bool {

@@ -1,71 +1,84 @@
 //! `sys/break-glass`: shares that unseal a vault whose seals are lost. The requests are like those
 //! of Vault's rekey.
 
+use schemars::JsonSchema;
+use serde::Deserialize;
+
+use super::rekey::NonceField;
 use crate::{
     core::{
-        Core,
         node::{BreakGlassChange, BreakGlassRequest},
-        pipeline::route::{Access, Action, FieldType, FieldTypes, Route, route},
+        pipeline::route::{Access, Call, NodeCall, Route, effect, reads, route},
+        sys::status::ShareField,
     },
     logical::{
         error::ApiError,
-        fields::Fields,
-        request::{
-            Operation::{self, Delete, Read, Update},
-            Request,
-        },
+        fields::NoFields,
+        request::Operation::{Delete, Read, Update},
         response::ResponseBody,
     },
-    secret::SecretString,
+    state::transaction::Transaction,
 };
 
-const CHANGE: Action = Action::Effect(|core, request, _| Box::pin(core.change_break_glass(request)));
-const SHARE: FieldTypes = &[(FieldType::String, &["key", "nonce"])];
-
 /// The endpoints below `sys/break-glass`.
-pub(in crate::core) const ROUTES: &[Route] = &[
-    route(
-        "sys/break-glass",
-        &[Read],
-        Access::Token,
-        Action::Read(|call, _| call.core.node.break_glass().map(ResponseBody::data)),
-    )
-    .only_fields(&[]),
-    route("sys/break-glass/enable/init", &[Read, Update, Delete], Access::Sudo, CHANGE)
-        .fields(&[(FieldType::Integer, &["secret_shares", "secret_threshold"])]),
-    route("sys/break-glass/enable/update", &[Update], Access::Sudo, CHANGE).fields(SHARE),
-    route("sys/break-glass/disable/init", &[Read, Update, Delete], Access::Sudo, CHANGE),
-    route("sys/break-glass/disable/update", &[Update], Access::Sudo, CHANGE).fields(SHARE),
-];
-
-impl Core {
-    /// Starts, continues or cancels a change of the break-glass shares.
-    async fn change_break_glass(&self, request: &Request) -> Result<ResponseBody, ApiError> {
-        let fields = Fields(&request.data);
-        let path = request.path.as_str();
-        let change = match path.starts_with("sys/break-glass/enable/") {
-            true => BreakGlassChange::Enable,
-            false => BreakGlassChange::Disable,
-        };
-        let asked = match request.operation {
-            Operation::Read => BreakGlassRequest::Progress(change),
-            Operation::Delete => BreakGlassRequest::Cancel(change),
-            _ if path.ends_with("/update") => {
-                let key = fields.text("key")?.filter(|key| !key.is_empty());
-                let key =
-                    key.ok_or_else(|| ApiError::invalid("'key' must be specified in request body as JSON"))?;
-                let key = SecretString::new(key);
-                BreakGlassRequest::Update { change, key, nonce: fields.text_or_empty("nonce")? }
-            }
-            _ => {
-                let (shares, threshold) = (fields.count("secret_shares")?, fields.count("secret_threshold")?);
-                BreakGlassRequest::Begin { change, shares, threshold }
-            }
-        };
-        let answer = self.node.change_break_glass(asked).await?;
-        Ok(match request.operation {
-            Operation::Delete => ResponseBody::NoContent,
-            _ => ResponseBody::data_and_top_level(answer),
-        })
+pub(in crate::core) fn routes() -> Vec<Route> {
+    let mut routes = vec![route("sys/break-glass", &[Read], Access::Token, reads(status))];
+    for (init_path, update_path) in [
+        ("sys/break-glass/enable/init", "sys/break-glass/enable/update"),
+        ("sys/break-glass/disable/init", "sys/break-glass/disable/update"),
+    ] {
+        routes.extend([
+            route(init_path, &[Read], Access::Sudo, effect(progress)).lenient(),
+            route(init_path, &[Update], Access::Sudo, effect(begin)).lenient(),
+            route(init_path, &[Delete], Access::Sudo, effect(cancel)),
+            route(update_path, &[Update], Access::Sudo, effect(update)).lenient(),
+        ]);
     }
+    routes
+}
+
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(default)]
+struct BeginFields {
+    /// Number of break-glass shares to create.
+    secret_shares: u64,
+    /// Number of break-glass shares that unseal the vault.
+    secret_threshold: u64,
+}
+
+fn status(call: &Call<'_>, _: NoFields, _: &mut Transaction) -> Result<ResponseBody, ApiError> {
+    call.core.node.break_glass().map(ResponseBody::data)
+}
+
+async fn progress(call: NodeCall<'_>, _: NoFields) -> Result<ResponseBody, ApiError> {
+    run(call, BreakGlassRequest::Progress(change(call))).await
+}
+
+async fn begin(call: NodeCall<'_>, fields: BeginFields) -> Result<ResponseBody, ApiError> {
+    let (shares, threshold) = (fields.secret_shares, fields.secret_threshold);
+    run(call, BreakGlassRequest::Begin { change: change(call), shares, threshold }).await
+}
+
+async fn cancel(call: NodeCall<'_>, _: NoFields) -> Result<ResponseBody, ApiError> {
+    run(call, BreakGlassRequest::Cancel(change(call))).await?;
+    Ok(ResponseBody::NoContent)
+}
+
+async fn update(
+    call: NodeCall<'_>,
+    (share, sent): (ShareField, NonceField),
+) -> Result<ResponseBody, ApiError> {
+    let (key, nonce) = (share.required()?, sent.nonce);
+    run(call, BreakGlassRequest::Update { change: change(call), key, nonce }).await
+}
+
+fn change(call: NodeCall<'_>) -> BreakGlassChange {
+    match call.request.path.as_str().starts_with("sys/break-glass/enable/") {
+        true => BreakGlassChange::Enable,
+        false => BreakGlassChange::Disable,
+    }
+}
+
+async fn run(call: NodeCall<'_>, step: BreakGlassRequest) -> Result<ResponseBody, ApiError> {
+    call.core.node.change_break_glass(step).await.map(ResponseBody::data_and_top_level)
 }

@@ -1,6 +1,8 @@
 //! `sys/key-status` and `sys/rotate/config`: the barrier key and its automatic rotation.
 
 use bincode::{Decode, Encode};
+use schemars::JsonSchema;
+use serde::Deserialize;
 use serde_json::{Map, json};
 
 use crate::{
@@ -8,11 +10,11 @@ use crate::{
         Core,
         background::Progress,
         node::KeyStatus,
-        pipeline::route::{Access, Action, FieldType, Route, route},
+        pipeline::route::{Access, Call, Route, reads, route, writes},
     },
     logical::{
         error::ApiError,
-        fields::Fields,
+        fields::{NoFields, Seconds},
         record::record,
         request::Operation::{Read, Update},
         response::ResponseBody,
@@ -34,43 +36,56 @@ const MIN_INTERVAL_S: i64 = 24 * 3600;
 const MAX_UNSAVED_ENCRYPTIONS: u64 = 100_000;
 
 /// The endpoints `sys/key-status` and `sys/rotate/config`.
-pub(in crate::core) const ROUTES: &[Route] = &[
-    route("sys/key-status", &[Read], Access::Token, Action::Read(|call, _| call.core.key_status()))
-        .only_fields(&[]),
-    route(
-        "sys/rotate/config",
-        &[Read],
-        Access::Token,
-        Action::Read(|_, txn| {
-            let config = RotationConfig::load(txn)?;
-            let interval = match config.interval_s {
-                0 => json!(0),
-                seconds => json!(go_duration(seconds)),
-            };
-            Ok(ResponseBody::data(Map::from_iter([
-                ("enabled".to_owned(), config.enabled.into()),
-                ("interval".to_owned(), interval),
-                ("max_operations".to_owned(), config.max_operations.into()),
-            ])))
-        }),
-    ),
-    route(
-        "sys/rotate/config",
-        &[Update],
-        Access::Sudo,
-        Action::Write(|call, txn| {
-            let mut config = RotationConfig::load(txn)?;
-            config.change(&call.fields())?;
-            txn.store(&PATH, &config)?;
-            Ok(ResponseBody::NoContent)
-        }),
-    )
-    .fields(&[
-        (FieldType::Boolean, &["enabled"]),
-        (FieldType::Integer, &["max_operations"]),
-        (FieldType::String, &["interval"]),
-    ]),
-];
+pub(in crate::core) fn routes() -> Vec<Route> {
+    vec![
+        route("sys/key-status", &[Read], Access::Token, reads(key_status)),
+        route("sys/rotate/config", &[Read], Access::Token, reads(read_config)).lenient(),
+        route("sys/rotate/config", &[Update], Access::Sudo, writes(write_config)),
+    ]
+}
+
+#[derive(Deserialize, JsonSchema)]
+struct RotationFields {
+    /// Whether the barrier key is rotated automatically.
+    enabled: Option<bool>,
+    /// Number of encryptions after which the key is rotated.
+    max_operations: Option<i64>,
+    /// Time after which the key is rotated: at least 24h, or 0 for never.
+    interval: Option<Seconds>,
+}
+
+fn key_status(call: &Call<'_>, _: NoFields, _: &mut Transaction) -> Result<ResponseBody, ApiError> {
+    let status = call.core.node.key_status().ok_or(ApiError::Sealed)?;
+    Ok(ResponseBody::data_and_top_level(Map::from_iter([
+        ("encryptions".to_owned(), status.encryptions.into()),
+        ("install_time".to_owned(), rfc3339(status.installed_ms).into()),
+        ("term".to_owned(), status.term.into()),
+    ])))
+}
+
+fn read_config(_: &Call<'_>, _: NoFields, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+    let config = RotationConfig::load(txn)?;
+    let interval = match config.interval_s {
+        0 => json!(0),
+        seconds => json!(go_duration(seconds)),
+    };
+    Ok(ResponseBody::data(Map::from_iter([
+        ("enabled".to_owned(), config.enabled.into()),
+        ("interval".to_owned(), interval),
+        ("max_operations".to_owned(), config.max_operations.into()),
+    ])))
+}
+
+fn write_config(
+    _: &Call<'_>,
+    fields: RotationFields,
+    txn: &mut Transaction,
+) -> Result<ResponseBody, ApiError> {
+    let mut config = RotationConfig::load(txn)?;
+    config.change(fields)?;
+    txn.store(&PATH, &config)?;
+    Ok(ResponseBody::NoContent)
+}
 
 /// The rules for the automatic rotation of the barrier key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
@@ -93,11 +108,9 @@ impl RotationConfig {
         Ok(txn.load(&PATH)?.unwrap_or_default())
     }
 
-    fn change(&mut self, fields: &Fields<'_>) -> Result<(), ApiError> {
-        if let Some(enabled) = fields.flag("enabled")? {
-            self.enabled = enabled;
-        }
-        if let Some(max) = fields.integer("max_operations")? {
+    fn change(&mut self, fields: RotationFields) -> Result<(), ApiError> {
+        self.enabled = fields.enabled.unwrap_or(self.enabled);
+        if let Some(max) = fields.max_operations {
             if !(MIN_OPERATIONS..=MAX_OPERATIONS).contains(&max) {
                 return Err(ApiError::invalid(format!(
                     "max_operations must be in the range [{MIN_OPERATIONS}, {MAX_OPERATIONS}]"
@@ -105,7 +118,7 @@ impl RotationConfig {
             }
             self.max_operations = max;
         }
-        if let Some(interval) = fields.duration_s("interval")? {
+        if let Some(Seconds(interval)) = fields.interval {
             if interval != 0 && interval < MIN_INTERVAL_S {
                 return Err(ApiError::invalid("interval must be at least 24h, or 0 for no rotation by time"));
             }
@@ -128,15 +141,6 @@ impl RotationConfig {
 }
 
 impl Core {
-    fn key_status(&self) -> Result<ResponseBody, ApiError> {
-        let status = self.node.key_status().ok_or(ApiError::Sealed)?;
-        Ok(ResponseBody::data_and_top_level(Map::from_iter([
-            ("encryptions".to_owned(), status.encryptions.into()),
-            ("install_time".to_owned(), rfc3339(status.installed_ms).into()),
-            ("term".to_owned(), status.term.into()),
-        ])))
-    }
-
     /// Rotates the barrier key if its interval or its number of encryptions is exceeded.
     ///
     /// Also stores the number of encryptions. Called on the leader from time to time.

@@ -4,6 +4,8 @@
 //! `enable_unauthenticated_access` names the endpoint. A client with a token may read the nonce of
 //! the attempt in progress, and cancel the attempt without it.
 
+use schemars::JsonSchema;
+use serde::Deserialize;
 use serde_json::Value;
 
 use crate::{
@@ -12,13 +14,14 @@ use crate::{
         node::{GenerateRootRequest, RekeyRequest, RekeyTarget},
         pipeline::{
             context::RequestContext,
-            route::{Access, Action, FieldType, FieldTypes, Route, route},
+            route::{Access, NodeCall, Route, effect, route},
             routes,
         },
+        sys::status::ShareField,
     },
     logical::{
         error::ApiError,
-        fields::Fields,
+        fields::NoFields,
         go_json, json,
         request::{
             Operation::{self, Delete, Read, Update},
@@ -30,105 +33,142 @@ use crate::{
     state::transaction::Transaction,
 };
 
-const REKEY: Action = Action::Effect(|core, request, context| Box::pin(core.rekey(request, context)));
-const GENERATE_ROOT: Action =
-    Action::Effect(|core, request, context| Box::pin(core.generate_root(request, context)));
-
-const NEW_SHARES: FieldTypes = &[
-    (FieldType::Integer, &["secret_shares", "secret_threshold"]),
-    (FieldType::Array, &["pgp_keys"]),
-    (FieldType::Boolean, &["backup", "require_verification"]),
-];
-const SHARE: FieldTypes = &[(FieldType::String, &["key", "nonce"])];
-
 /// The endpoints that create new key shares, root tokens and barrier keys, such as `sys/rotate`.
-pub(in crate::core) const ROUTES: &[Route] = &[
-    for_key_holders("sys/rekey/init", &[Read, Update, Delete], REKEY, NEW_SHARES),
-    for_key_holders("sys/rekey/update", &[Update], REKEY, SHARE),
-    for_key_holders("sys/rekey/verify", &[Read, Update, Delete], REKEY, SHARE),
-    for_key_holders("sys/rekey-recovery-key/init", &[Read, Update, Delete], REKEY, NEW_SHARES),
-    for_key_holders("sys/rekey-recovery-key/update", &[Update], REKEY, SHARE),
-    for_key_holders("sys/rekey-recovery-key/verify", &[Read, Update, Delete], REKEY, SHARE),
-    for_key_holders(
-        "sys/generate-root/attempt",
-        &[Read, Update, Delete],
-        GENERATE_ROOT,
-        &[(FieldType::String, &["otp", "pgp_key"])],
-    ),
-    for_key_holders("sys/generate-root/update", &[Update], GENERATE_ROOT, SHARE),
-    route(
-        "sys/rotate",
-        &[Update],
-        Access::Sudo,
-        Action::Effect(|core, _, _| {
-            Box::pin(async move { core.node.rotate().await.map(|()| ResponseBody::NoContent) })
-        }),
-    ),
-];
+pub(in crate::core) fn routes() -> Vec<Route> {
+    let mut rows: Vec<(&str, &[Operation], _)> = Vec::new();
+    for [init, update, verify] in [
+        ["sys/rekey/init", "sys/rekey/update", "sys/rekey/verify"],
+        ["sys/rekey-recovery-key/init", "sys/rekey-recovery-key/update", "sys/rekey-recovery-key/verify"],
+    ] {
+        rows.push((init, &[Read], effect(rekey_status)));
+        rows.push((init, &[Update], effect(begin_rekey)));
+        rows.push((init, &[Delete], effect(cancel_rekey)));
+        rows.push((update, &[Update], effect(update_rekey)));
+        rows.push((verify, &[Read], effect(verification_status)));
+        rows.push((verify, &[Update], effect(verify_share)));
+        rows.push((verify, &[Delete], effect(restart_verification)));
+    }
+    rows.push(("sys/generate-root/attempt", &[Read], effect(root_status)));
+    rows.push(("sys/generate-root/attempt", &[Update], effect(begin_root)));
+    rows.push(("sys/generate-root/attempt", &[Delete], effect(cancel_root)));
+    rows.push(("sys/generate-root/update", &[Update], effect(update_root)));
+    let rows = rows.into_iter().map(|(path, operations, handler)| {
+        route(path, operations, Access::KeyShares, handler).ignoring_field_case()
+    });
+    rows.chain([route("sys/rotate", &[Update], Access::Sudo, effect(rotate))]).collect()
+}
 
-const fn for_key_holders(
-    path: &'static str,
-    operations: &'static [Operation],
-    action: Action,
-    fields: FieldTypes,
-) -> Route {
-    route(path, operations, Access::KeyShares, action).fields(fields).ignoring_field_case()
+/// The field with the nonce of an attempt.
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(default)]
+pub(super) struct NonceField {
+    /// Nonce of the attempt in progress.
+    pub nonce: String,
+}
+
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(default)]
+struct RekeyFields {
+    /// Number of new shares.
+    secret_shares: u64,
+    /// Number of new shares that unseal the vault.
+    secret_threshold: u64,
+    /// An OpenPGP key for each share, in base64. Without keys the shares are in plaintext.
+    pgp_keys: Vec<String>,
+    /// If true, the vault keeps a backup of the encrypted shares. It needs pgp_keys.
+    backup: bool,
+    /// If true, the new shares become valid only after their holders have entered them.
+    require_verification: bool,
+}
+
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(default)]
+struct GenerateRootFields {
+    /// One-time password that encodes the new token.
+    otp: SecretString,
+    /// Instead of a one-time password: an OpenPGP key in base64 that encrypts the new token.
+    pgp_key: String,
+}
+
+async fn rekey_status(call: NodeCall<'_>, _: NoFields) -> Result<ResponseBody, ApiError> {
+    rekey(call, RekeyRequest::Status).await
+}
+
+async fn begin_rekey(call: NodeCall<'_>, fields: RekeyFields) -> Result<ResponseBody, ApiError> {
+    let RekeyFields { secret_shares: shares, secret_threshold: threshold, pgp_keys, backup, .. } = fields;
+    let verify = fields.require_verification;
+    rekey(call, RekeyRequest::Begin { shares, threshold, pgp_keys, backup, verify }).await
+}
+
+async fn cancel_rekey(call: NodeCall<'_>, sent: NonceField) -> Result<ResponseBody, ApiError> {
+    rekey(call, RekeyRequest::Cancel { nonce: sent.nonce }).await.map(|_| ResponseBody::NoContent)
+}
+
+async fn update_rekey(
+    call: NodeCall<'_>,
+    (share, sent): (ShareField, NonceField),
+) -> Result<ResponseBody, ApiError> {
+    rekey(call, RekeyRequest::Update { key: share.required()?, nonce: sent.nonce }).await
+}
+
+async fn verification_status(call: NodeCall<'_>, _: NoFields) -> Result<ResponseBody, ApiError> {
+    rekey(call, RekeyRequest::Verification).await
+}
+
+async fn verify_share(
+    call: NodeCall<'_>,
+    (share, sent): (ShareField, NonceField),
+) -> Result<ResponseBody, ApiError> {
+    rekey(call, RekeyRequest::Verify { key: share.required()?, nonce: sent.nonce }).await
+}
+
+async fn restart_verification(call: NodeCall<'_>, sent: NonceField) -> Result<ResponseBody, ApiError> {
+    rekey(call, RekeyRequest::RestartVerification { nonce: sent.nonce }).await
+}
+
+async fn root_status(call: NodeCall<'_>, _: NoFields) -> Result<ResponseBody, ApiError> {
+    generate_root(call, GenerateRootRequest::Status).await
+}
+
+async fn begin_root(call: NodeCall<'_>, fields: GenerateRootFields) -> Result<ResponseBody, ApiError> {
+    generate_root(call, GenerateRootRequest::Begin { otp: fields.otp, pgp_key: fields.pgp_key }).await
+}
+
+async fn cancel_root(call: NodeCall<'_>, sent: NonceField) -> Result<ResponseBody, ApiError> {
+    generate_root(call, GenerateRootRequest::Cancel { nonce: sent.nonce }).await?;
+    Ok(ResponseBody::NoContent)
+}
+
+async fn update_root(
+    call: NodeCall<'_>,
+    (share, sent): (ShareField, NonceField),
+) -> Result<ResponseBody, ApiError> {
+    generate_root(call, GenerateRootRequest::Update { key: share.required()?, nonce: sent.nonce }).await
+}
+
+async fn rotate(call: NodeCall<'_>, _: NoFields) -> Result<ResponseBody, ApiError> {
+    call.core.node.rotate().await.map(|()| ResponseBody::NoContent)
+}
+
+/// Runs one step of replacing the key shares.
+async fn rekey(call: NodeCall<'_>, step: RekeyRequest) -> Result<ResponseBody, ApiError> {
+    let NodeCall { core, request, context } = call;
+    let target = match request.path.as_str().starts_with("sys/rekey-recovery-key/") {
+        true => RekeyTarget::Recovery,
+        false => RekeyTarget::Barrier,
+    };
+    let result = core.node.rekey(target, step, core.is_trusted(request, context).await?).await;
+    answer(request, result.map(Value::Object))
+}
+
+/// Runs one step of generating a root token.
+async fn generate_root(call: NodeCall<'_>, step: GenerateRootRequest) -> Result<ResponseBody, ApiError> {
+    let NodeCall { core, request, context } = call;
+    let result = core.node.generate_root(step, core.is_trusted(request, context).await?).await;
+    answer(request, result.map(Value::Object))
 }
 
 impl Core {
-    /// Replaces the key shares, step by step.
-    async fn rekey(&self, request: &Request, context: &RequestContext) -> Result<ResponseBody, ApiError> {
-        let fields = Fields(&request.data);
-        let path = request.path.as_str();
-        let target = match path.starts_with("sys/rekey-recovery-key/") {
-            true => RekeyTarget::Recovery,
-            false => RekeyTarget::Barrier,
-        };
-        let step = path.rsplit('/').next().unwrap_or_default();
-        let nonce = fields.text_or_empty("nonce")?;
-        let asked = match (step, request.operation) {
-            ("verify", Operation::Read) => RekeyRequest::Verification,
-            ("verify", Operation::Delete) => RekeyRequest::RestartVerification { nonce },
-            ("verify", _) => RekeyRequest::Verify { key: key(&fields)?, nonce },
-            ("update", _) => RekeyRequest::Update { key: key(&fields)?, nonce },
-            (_, Operation::Read) => RekeyRequest::Status,
-            (_, Operation::Delete) => RekeyRequest::Cancel { nonce },
-            _ => RekeyRequest::Begin {
-                shares: fields.count("secret_shares")?,
-                threshold: fields.count("secret_threshold")?,
-                pgp_keys: fields.texts("pgp_keys")?.unwrap_or_default(),
-                backup: fields.flag("backup")?.unwrap_or(false),
-                verify: fields.flag("require_verification")?.unwrap_or(false),
-            },
-        };
-        let cancels = matches!(asked, RekeyRequest::Cancel { .. });
-        let result = self.node.rekey(target, asked, self.is_trusted(request, context).await?).await;
-        answer(request, cancels, result.map(Value::Object))
-    }
-
-    /// Generates a root token, step by step.
-    async fn generate_root(
-        &self,
-        request: &Request,
-        context: &RequestContext,
-    ) -> Result<ResponseBody, ApiError> {
-        let fields = Fields(&request.data);
-        let asked = match request.operation {
-            Operation::Read => GenerateRootRequest::Status,
-            Operation::Delete => GenerateRootRequest::Cancel { nonce: fields.text_or_empty("nonce")? },
-            _ if request.path.as_str().ends_with("/update") => {
-                GenerateRootRequest::Update { key: key(&fields)?, nonce: fields.text_or_empty("nonce")? }
-            }
-            _ => GenerateRootRequest::Begin {
-                otp: SecretString::new(fields.text_or_empty("otp")?),
-                pgp_key: fields.text_or_empty("pgp_key")?,
-            },
-        };
-        let cancels = matches!(asked, GenerateRootRequest::Cancel { .. });
-        let result = self.node.generate_root(asked, self.is_trusted(request, context).await?).await;
-        answer(request, cancels, result.map(Value::Object))
-    }
-
     /// Whether the client may know the nonce of the attempt in progress and cancel it: its token
     /// allowed this request, or is a root token.
     async fn is_trusted(&self, request: &Request, context: &RequestContext) -> Result<bool, ApiError> {
@@ -145,19 +185,8 @@ impl Core {
     }
 }
 
-fn key(fields: &Fields<'_>) -> Result<SecretString, ApiError> {
-    let key = fields.text("key")?.filter(|key| !key.is_empty());
-    key.map(SecretString::new)
-        .ok_or_else(|| ApiError::invalid("'key' must be specified in request body as JSON"))
-}
-
-fn answer(
-    request: &Request,
-    cancels: bool,
-    result: Result<Value, ApiError>,
-) -> Result<ResponseBody, ApiError> {
+fn answer(request: &Request, result: Result<Value, ApiError>) -> Result<ResponseBody, ApiError> {
     match result {
-        Ok(_) if cancels => Ok(ResponseBody::NoContent),
         Ok(mut body) => {
             if request.operation != Operation::Update {
                 return Ok(ResponseBody::Raw(go_json::to_string(&body)));

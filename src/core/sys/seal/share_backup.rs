@@ -11,12 +11,12 @@ use serde_json::{Map, Value, json};
 use crate::{
     barrier::{Barrier, MountId},
     core::{
-        Core,
         node::RekeyTarget,
-        pipeline::route::{Access, Action, Route, route},
+        pipeline::route::{Access, Call, Route, reads, route, writes},
     },
     logical::{
         error::ApiError,
+        fields::NoFields,
         record::record,
         request::{
             Operation::{Delete, Read},
@@ -27,21 +27,30 @@ use crate::{
     state::transaction::{Transaction, record_key, seal_vault_record, storage_error},
 };
 
-const READ: Action = Action::Read(|call, txn| call.core.read_share_backup(call.request, txn));
-const DELETE: Action = Action::Write(|call, txn| {
+/// The endpoints for backups of encrypted key shares.
+pub(in crate::core) fn routes() -> Vec<Route> {
+    vec![
+        route("sys/rekey/backup", &[Read], Access::Sudo, reads(read_backup)).lenient(),
+        route("sys/rekey/backup", &[Delete], Access::Sudo, writes(delete_backup)),
+        route("sys/rekey/recovery-key-backup", &[Read], Access::Sudo, reads(read_backup)).lenient(),
+        route("sys/rekey/recovery-key-backup", &[Delete], Access::Sudo, writes(delete_backup)),
+    ]
+}
+
+fn read_backup(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+    let (_, replica) = call.core.open()?;
+    let term = replica.leadership().borrow().term;
+    let backup = ShareBackup::load(target(call.request), term, txn)?;
+    let backup = backup.ok_or_else(|| ApiError::invalid("no backed-up keys found"))?;
+    Ok(ResponseBody::data_and_top_level(backup.to_json()))
+}
+
+fn delete_backup(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
     let target = target(call.request);
     txn.delete(MountId::VAULT, &unverified_path(target))?;
     txn.delete(MountId::VAULT, &path(target))?;
     Ok(ResponseBody::NoContent)
-});
-
-/// The endpoints for backups of encrypted key shares.
-pub(in crate::core) const ROUTES: &[Route] = &[
-    route("sys/rekey/backup", &[Read], Access::Sudo, READ),
-    route("sys/rekey/backup", &[Delete], Access::Sudo, DELETE),
-    route("sys/rekey/recovery-key-backup", &[Read], Access::Sudo, READ),
-    route("sys/rekey/recovery-key-backup", &[Delete], Access::Sudo, DELETE),
-];
+}
 
 fn target(request: &Request) -> RekeyTarget {
     match request.path.as_str().ends_with("/recovery-key-backup") {
@@ -166,14 +175,4 @@ fn path(target: RekeyTarget) -> [&'static str; 3] {
 
 fn unverified_path(target: RekeyTarget) -> [&'static str; 3] {
     ["core", "share-backup-unverified", target.name()]
-}
-
-impl Core {
-    fn read_share_backup(&self, request: &Request, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
-        let (_, replica) = self.open()?;
-        let term = replica.leadership().borrow().term;
-        let backup = ShareBackup::load(target(request), term, txn)?;
-        let backup = backup.ok_or_else(|| ApiError::invalid("no backed-up keys found"))?;
-        Ok(ResponseBody::data_and_top_level(backup.to_json()))
-    }
 }
