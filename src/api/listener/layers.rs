@@ -14,7 +14,7 @@ use axum::{
 use futures_util::{FutureExt as _, poll};
 use http::{Method, StatusCode, header, request::Parts};
 use keystead_limits::{FairPermit, FairSemaphore};
-use tower::{Layer, Service, ServiceBuilder, ServiceExt as _, layer::layer_fn, service_fn, util::ServiceFn};
+use tower::{Service, ServiceBuilder, ServiceExt as _, layer::layer_fn, service_fn};
 
 use super::{
     access_limits::{
@@ -77,30 +77,33 @@ type Outcome = Result<Response, Infallible>;
 trait Next<R>: Service<Box<R>, Response = Response, Error = Infallible> {}
 impl<R, S: Service<Box<R>, Response = Response, Error = Infallible>> Next<R> for S {}
 
+/// Converts a function into a layer. Unlike `axum::middleware::from_fn`, it allocates nothing.
+///
+/// It is a macro, because the types of a generic function would repeat the type of the next layer
+/// in their names. Those grow exponentially, to more than a gigabyte of debug information.
+macro_rules! layer {
+    ($run:ident) => {
+        layer_fn(|next| service_fn(move |request| $run(request, Clone::clone(&next))))
+    };
+}
+
 /// Passes a request through the layers to the router. Returns the response.
 pub(super) async fn answer(listener: Arc<ListenerState>, request: axum::extract::Request) -> Response {
     let layers = ServiceBuilder::new()
-        .layer(layer(count_response))
-        .layer(layer(set_response_headers))
-        .layer(layer(catch_panic))
-        .layer(layer(check_client))
-        .layer(layer(translate))
-        .layer(layer(limit_rate))
-        .layer(layer(receive_body))
-        .layer(layer(limit_waiting_reads))
-        .layer(layer(limit_duration))
+        .layer(layer!(count_response))
+        .layer(layer!(set_response_headers))
+        .layer(layer!(catch_panic))
+        .layer(layer!(check_client))
+        .layer(layer!(translate))
+        .layer(layer!(limit_rate))
+        .layer(layer!(receive_body))
+        .layer(layer!(limit_waiting_reads))
+        .layer(layer!(limit_duration))
         .service_fn(route);
     let (head, body) = request.into_parts();
     let refuse = listener.front_end.error_renderer(&head);
     let Ok(response) = layers.oneshot(Box::new(Received { listener, head, body, refuse })).await;
     response
-}
-
-/// Converts a function into a layer. Unlike `axum::middleware::from_fn`, it allocates nothing.
-fn layer<R, S: Clone, F: Future<Output = Outcome>>(
-    run: impl Fn(R, S) -> F + Copy,
-) -> impl Layer<S, Service = ServiceFn<impl Fn(R) -> F + Clone>> {
-    layer_fn(move |next: S| service_fn(move |request| run(request, next.clone())))
 }
 
 /// Counts the response and its duration in the metrics.
