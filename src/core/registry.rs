@@ -16,6 +16,10 @@ pub const ENGINES: &[&dyn Engine] = &[&Cubbyhole, &KvV1, &KvV2];
 const TEST_ENGINES: &[&dyn Engine] = &[
     #[cfg(test)]
     &super::tests::mount_view::TaskEngine,
+    #[cfg(test)]
+    &super::tests::engine_routes::KeyEngine,
+    #[cfg(test)]
+    &crate::engines::example::Invitations,
 ];
 
 /// All auth methods except `token`.

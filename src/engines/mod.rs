@@ -4,5 +4,7 @@
 //! `CONTRIBUTING.md` has a complete example.
 
 pub mod cubbyhole;
+#[cfg(test)]
+pub mod example;
 pub mod kv_v1;
 pub mod kv_v2;

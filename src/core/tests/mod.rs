@@ -2,6 +2,7 @@
 
 mod access;
 mod canonical;
+pub mod engine_routes;
 mod fuzz;
 pub mod kv;
 pub mod mount_view;

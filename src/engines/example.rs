@@ -1,0 +1,95 @@
+//! The example of `CONTRIBUTING.md`: an engine for invitation codes that expire.
+
+use std::sync::LazyLock;
+
+use bincode::{Decode, Encode};
+use schemars::JsonSchema;
+use serde::Deserialize;
+use serde_json::Map;
+
+use crate::{
+    framework::{Access, Description, Engine, EngineRequest, MountView, reads, route, writes},
+    logical::{
+        error::ApiError,
+        fields::Ttl,
+        record::record,
+        request::Operation::{Read, Update},
+        response::ResponseBody,
+        uuid,
+    },
+    secret::SecretString,
+};
+
+/// The secrets engine `invitations`.
+pub struct Invitations;
+
+static DESCRIPTION: LazyLock<Description> = LazyLock::new(|| Description {
+    name: "invitations",
+    type_name: "invitations",
+    feature_level: 1,
+    help: "Invitation codes that expire.",
+    routes: vec![
+        // A GET that writes. It runs on the leader.
+        route("new", &[Read], Access::Token, writes(invite)),
+        // A POST that only reads. It runs on every node, and needs no token.
+        route("check", &[Update], Access::Public, reads(check)),
+    ],
+});
+
+#[derive(Deserialize, JsonSchema)]
+struct InviteFields {
+    /// Lifetime of the code. The default is one hour.
+    ttl: Option<Ttl>,
+}
+
+#[derive(Deserialize, JsonSchema)]
+struct CheckFields {
+    /// The code of an invitation.
+    code: SecretString,
+}
+
+#[derive(Encode, Decode)]
+struct Invitation {
+    expires_ms: u64,
+}
+record!(Invitation);
+
+impl Engine for Invitations {
+    fn description(&self) -> &'static Description {
+        &DESCRIPTION
+    }
+
+    /// Deletes an expired invitation. The name of the task is the path of its record.
+    fn run_task(&self, task: &[&str], view: &mut MountView) -> Result<(), ApiError> {
+        view.delete(task)
+    }
+}
+
+fn invite(
+    request: &EngineRequest<'_>,
+    fields: InviteFields,
+    view: &mut MountView,
+) -> Result<ResponseBody, ApiError> {
+    let ttl_s = fields.ttl.map_or(3_600, |ttl| ttl.0).min(request.limits.max_s);
+    let (code, expires_ms) = (uuid::random(), view.now_ms() + ttl_s * 1_000);
+    let path = ["code", &record_name(request, &code)?];
+    view.put(&path, &Invitation { expires_ms })?;
+    view.schedule(expires_ms, &path)?;
+    Ok(ResponseBody::data(Map::from_iter([("code".to_owned(), code.into())])))
+}
+
+fn check(
+    request: &EngineRequest<'_>,
+    fields: CheckFields,
+    view: &mut MountView,
+) -> Result<ResponseBody, ApiError> {
+    let found = view.get::<Invitation>(&["code", &record_name(request, fields.code.expose())?])?;
+    // A task can run late, so the handler checks the time, too.
+    let valid = found.is_some_and(|invitation| invitation.expires_ms > view.now_ms());
+    Ok(ResponseBody::data(Map::from_iter([("valid".to_owned(), valid.into())])))
+}
+
+/// Records are named by a keyed hash, so that no path or log message has the code.
+fn record_name(request: &EngineRequest<'_>, code: &str) -> Result<String, ApiError> {
+    request.secret_hash("code", code).map(hex::encode).ok_or_else(|| ApiError::invalid("invalid code"))
+}
