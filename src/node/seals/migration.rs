@@ -79,8 +79,13 @@ impl VaultNode {
     pub(in crate::node) async fn confirm_migration(&self) -> Result<(), ApiError> {
         let seals = &self.settings.seals;
         let deadline = tokio::time::Instant::now() + CONFIRM_WAIT;
-        let has_leader =
-            || self.replica().is_some_and(|replica| replica.leadership().borrow().leader.is_some());
+        // A node that has just won the election is not a standby, although it does not serve yet.
+        let has_leader = || {
+            self.replica().is_some_and(|replica| {
+                let now = replica.leadership().borrow().clone();
+                now.is_self || now.leader.is_some_and(|leader| leader.raft_id != replica.raft_id())
+            })
+        };
         while (!self.keys.is_unsealed() || !has_leader()) && tokio::time::Instant::now() < deadline {
             tokio::time::sleep(FIRST_PAUSE).await;
         }
