@@ -1,5 +1,5 @@
-//! Checks the structure of the code: imports inside `src/` point down, and form no cycles.
-//! `docs/design.md` describes the layers.
+//! Checks the structure of the code: imports inside `src/` point down and form no cycles, and
+//! folders stay small. `docs/design.md` describes the layers.
 
 use std::{
     fs,
@@ -161,4 +161,29 @@ fn modules_of_one_layer_form_no_cycle() {
     });
     let cycles = in_cycles(&imports);
     assert!(cycles.is_empty(), "these imports form a cycle:\n{}", cycles.join("\n"));
+}
+
+/// Adds `folder` and the folders below it to `crowded`, if they have too many Rust files.
+fn crowded_folders(folder: &Path, crowded: &mut Vec<String>) {
+    const MAX_FILES: usize = 24;
+    let mut files = 0;
+    for entry in fs::read_dir(folder).unwrap() {
+        let path = entry.unwrap().path();
+        let name = path.file_name().unwrap().to_string_lossy();
+        if name.ends_with(".rs") {
+            files += 1;
+        } else if path.is_dir() && !name.starts_with('.') && name != "target" {
+            crowded_folders(&path, crowded);
+        }
+    }
+    if files > MAX_FILES {
+        crowded.push(format!("{}: {files} files", folder.display()));
+    }
+}
+
+#[test]
+fn folders_have_about_20_files_at_most() {
+    let mut crowded = Vec::new();
+    crowded_folders(Path::new(env!("CARGO_MANIFEST_DIR")), &mut crowded);
+    assert!(crowded.is_empty(), "split these folders by subject:\n{}", crowded.join("\n"));
 }
