@@ -1,32 +1,41 @@
 //! Keystead: a Raft-replicated clustered key vault that answers the Vault HTTP API.
 //!
-//! Reading order: [`secret`], [`seal`] and [`barrier`] (what is sealed, and how), [`core`], [`engines`] and [`auth`]
-//! (a request's way through), [`api`] (HTTP), [`node`] (init, unseal, join: the life of a node), [`server`] (the
-//! process), [`config`], [`client`] and [`cli`]. Replication and storage are crates of their own; see
-//! `docs/design.md`.
+//! Reading order: [`secret`], [`seal`] and [`barrier`] (what is sealed, and how), [`core`], `engines`
+//! and `auth` (a request's way through), `api` (HTTP), `node` (init, unseal, join: the life of a node),
+//! `server` (the process), [`config`], [`client`] and [`cli`]. Replication and storage are crates of
+//! their own; see `docs/design.md`.
+//!
+//! The binary calls only [`cli::main`]. The other public items are for the end-to-end tests.
+//! Everything else is private, so that the compiler finds unused code.
 
-pub mod api;
-pub mod audit;
-pub mod auth;
-pub mod backup;
+#![allow(rustdoc::private_intra_doc_links)] // the documentation is built with --document-private-items
+
+mod api;
+mod audit;
+mod auth;
+mod backup;
 pub mod barrier;
 pub mod cli;
 pub mod client;
 pub mod config;
 pub mod core;
-pub mod engines;
-pub mod framework;
-pub mod lease;
-pub mod logical;
-pub mod node;
-pub mod policy;
-pub mod quota;
+mod engines;
+mod framework;
+mod lease;
+mod logical;
+mod node;
+mod policy;
+mod quota;
 pub mod seal;
 pub mod secret;
-pub mod server;
-pub mod state;
-pub mod telemetry;
-pub mod token;
+mod server;
+mod state;
+mod telemetry;
+mod token;
 
 #[cfg(test)]
 mod layers_test;
+
+pub use logical::request::Operation;
+#[cfg(debug_assertions)]
+pub use node::set_feature_level_for_tests;

@@ -1,16 +1,14 @@
 //! The HTTP side of a node: listeners, and the front ends that they serve.
 //!
 //! - `listener` accepts connections, and limits what their clients can use. Start with [`serve`].
-//! - A [`FrontEnd`] is one HTTP API. It translates requests for [`Core`](crate::core::Core), and
-//!   renders the responses. [`VaultApi`] in `vault` is the front end for Vault's clients.
+//! - A [`listener::FrontEnd`] is one HTTP API. It translates requests for
+//!   [`Core`](crate::core::Core), and renders the responses. [`VaultApi`] in `vault` is the front end
+//!   for Vault's clients.
 
 mod listener;
 mod vault;
 
 pub use self::{
-    listener::{
-        FrontEnd, ListenerRules, MAX_CONNECTIONS, ResponseHeaders, ShutdownOutcome, Socket, TlsSource,
-        VaultRequest, serve,
-    },
+    listener::{ListenerRules, MAX_CONNECTIONS, ResponseHeaders, ShutdownOutcome, Socket, TlsSource, serve},
     vault::{SNAPSHOT_ROOT_HEADER, VaultApi},
 };

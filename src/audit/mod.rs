@@ -33,7 +33,7 @@ use std::{
 
 use parking_lot::Mutex;
 
-pub use settings::{AUDIT_PATH, AuditTable, DeviceConfig};
+pub use settings::{AUDIT_PATH, AuditTable};
 
 pub use crate::config::AuditDeviceKind as DeviceKind;
 

@@ -19,8 +19,6 @@ const PADDING_BYTES: u64 = 64 << 10;
 pub struct Backup {
     /// Contents of `meta.json`.
     pub meta: Meta,
-    /// Header of the snapshot in `state.bin`.
-    pub manifest: Manifest,
     /// Text of `SHA256SUMS`.
     pub sums: Vec<u8>,
     /// The MAC over `sums`, from `SHA256SUMS.sealed`.
@@ -213,7 +211,7 @@ fn read_archive(
     }
     check_end(archive.into_inner())?;
     check_consistency(&meta, &manifest, &seal)?;
-    Ok(Backup { meta, manifest, sums, seal })
+    Ok(Backup { meta, sums, seal })
 }
 
 /// Reader that computes the SHA-256 hash of the bytes that pass through it, if it has a hasher.

@@ -57,6 +57,7 @@ pub struct LogKeyTerm {
 ///
 /// There is always at least one barrier term and one log term, both in rising order.
 pub struct Keyring {
+    /// The key term in which the path key was created. A rotation keeps the path key.
     path_term: u32,
     path_key: PathKey,
     persistent_key: PersistentKey,
@@ -138,12 +139,6 @@ impl Keyring {
     #[must_use]
     pub fn persistent_key(&self) -> &PersistentKey {
         &self.persistent_key
-    }
-
-    /// Returns the key term in which the path key was created. A rotation keeps the path key.
-    #[must_use]
-    pub fn path_term(&self) -> u32 {
-        self.path_term
     }
 
     /// Sets the number of encryptions for a key term. Unknown terms are ignored.

@@ -54,6 +54,7 @@ impl Environment {
     }
 
     /// Returns the environment with an additional variable.
+    #[cfg(test)]
     pub fn with(mut self, name: &str, value: impl Into<OsString>) -> Environment {
         self.variables.insert(name.into(), value.into());
         self

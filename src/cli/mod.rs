@@ -12,22 +12,22 @@
 
 #![cfg_attr(test, allow(clippy::unwrap_used))] // in a test, a panic is the report
 
-pub mod commands;
+mod commands;
 mod confirm;
-pub mod data;
-pub mod duration;
-pub mod environment;
-pub mod flags;
+mod data;
+mod duration;
+mod environment;
+mod flags;
 mod help;
-pub mod output;
+mod output;
 mod prompt;
-pub mod request_error;
+mod request_error;
 mod request_preview;
-pub mod secret;
-pub mod session;
+mod secret;
+mod session;
 mod settings;
-pub mod token_helper;
-pub mod ui;
+mod token_helper;
+mod ui;
 
 use std::ffi::OsString;
 
@@ -71,7 +71,7 @@ pub fn main(args: Vec<OsString>) -> i32 {
 
 /// The name with which this program was started. Messages and `version` use it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Program {
+enum Program {
     /// Started as `keystead`.
     Keystead,
     /// Started as `vault`, through a link or a copy.
@@ -102,7 +102,7 @@ impl Program {
 
 /// What to do with the API requests of a command: send or print them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum RequestMode {
+enum RequestMode {
     /// Send the requests.
     Send,
     /// Print the first request as a curl command (`-output-curl-string`).
@@ -112,10 +112,10 @@ pub enum RequestMode {
 }
 
 /// The exit code of a command. `Err` means that the command stopped early, after printing an error.
-pub type Outcome = Result<i32, i32>;
+type Outcome = Result<i32, i32>;
 
 /// Definition of a command, or of a group of commands.
-pub struct Command {
+struct Command {
     /// Full name, such as `kv put`.
     pub name: &'static str,
     /// Description of one line for lists of commands.
@@ -171,7 +171,7 @@ impl Command {
 }
 
 /// A command line after parsing, with everything that the function of the command needs.
-pub struct Invocation<'a, 'u> {
+struct Invocation<'a, 'u> {
     /// Input and output.
     pub ui: &'a mut Ui<'u>,
     /// Environment variables of the command.
@@ -293,7 +293,7 @@ struct CommandLine {
 }
 
 /// Runs a command line, and returns its exit code. `args` begins with the name of the program.
-pub fn run(args: &[String], environment: &Environment, ui: &mut Ui<'_>) -> i32 {
+fn run(args: &[String], environment: &Environment, ui: &mut Ui<'_>) -> i32 {
     let program = Program::from_arg0(args.first());
     let line = split(args.get(1..).unwrap_or_default());
     if line.version {
@@ -463,7 +463,7 @@ fn warn_about_ignored_flags(command: &Command, args: &[String], ui: &mut Ui<'_>)
 }
 
 /// The flag `-field`, which prints only one field.
-pub const FIELD: Flag = Flag::new("field", Kind::Text, "Print only this field, without a newline.");
+const FIELD: Flag = Flag::new("field", Kind::Text, "Print only this field, without a newline.");
 
 #[cfg(test)]
 mod tests;

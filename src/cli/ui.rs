@@ -48,6 +48,7 @@ impl Ui<'static> {
 
 impl<'a> Ui<'a> {
     /// Creates the input and output from other streams, which are not terminals. For tests.
+    #[cfg(test)]
     pub fn new(input: impl BufRead + 'a, out: impl Write + 'a, err: impl Write + 'a) -> Ui<'a> {
         Ui {
             out: Box::new(out),

@@ -19,7 +19,7 @@ mod environment;
 mod error;
 #[cfg(test)]
 mod fuzz_tests;
-pub mod hcl;
+pub(crate) mod hcl;
 mod listener;
 mod seal;
 mod section;

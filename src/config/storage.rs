@@ -2,7 +2,6 @@
 
 use std::fmt;
 use std::path::PathBuf;
-use std::time::Duration;
 
 use keystead_raft::MAX_ENTRY_SIZE;
 use keystead_storage::LogEngineName;
@@ -66,20 +65,6 @@ pub struct RaftStorageConfig {
     pub performance_multiplier: Option<u8>,
     /// Maximum size of a log entry in bytes.
     pub max_entry_size_bytes: Option<u64>,
-    /// Vault's number of log entries after which a snapshot is taken. It has no effect.
-    pub snapshot_threshold: Option<u64>,
-    /// Vault's interval for checking whether a snapshot is necessary. It has no effect.
-    pub snapshot_interval: Option<Duration>,
-    /// Vault's number of log entries to keep after a snapshot. It has no effect.
-    pub trailing_logs: Option<u64>,
-    /// Vault's interval in which autopilot promotes and removes members. It has no effect.
-    pub autopilot_reconcile_interval: Option<Duration>,
-    /// Vault's interval in which autopilot checks the health of members. It has no effect.
-    pub autopilot_update_interval: Option<Duration>,
-    /// Vault's version of this node for automated upgrades. It has no effect.
-    pub autopilot_upgrade_version: Option<String>,
-    /// Vault's redundancy zone of this node. It has no effect.
-    pub autopilot_redundancy_zone: Option<String>,
 }
 
 impl RaftStorageConfig {
@@ -97,13 +82,6 @@ impl RaftStorageConfig {
             log_engine: None,
             performance_multiplier: None,
             max_entry_size_bytes: None,
-            snapshot_threshold: None,
-            snapshot_interval: None,
-            trailing_logs: None,
-            autopilot_reconcile_interval: None,
-            autopilot_update_interval: None,
-            autopilot_upgrade_version: None,
-            autopilot_redundancy_zone: None,
         }
     }
 }
@@ -302,14 +280,17 @@ fn raft(
             .and_then(|factor| u8::try_from(factor).ok())
             .filter(|factor| *factor > 0),
         max_entry_size_bytes: section.at_most("max_entry_size", MAX_ENTRY_SIZE, warnings)?,
-        snapshot_threshold: section.unsigned("snapshot_threshold")?,
-        snapshot_interval: section.duration("snapshot_interval")?,
-        trailing_logs: section.unsigned("trailing_logs")?,
-        autopilot_reconcile_interval: section.duration("autopilot_reconcile_interval")?,
-        autopilot_update_interval: section.duration("autopilot_update_interval")?,
-        autopilot_upgrade_version: section.string("autopilot_upgrade_version")?,
-        autopilot_redundancy_zone: section.string("autopilot_redundancy_zone")?,
     };
+    // These keys have no effect, but their values must be valid, as in Vault.
+    for key in ["snapshot_threshold", "trailing_logs"] {
+        section.unsigned(key)?;
+    }
+    for key in ["snapshot_interval", "autopilot_reconcile_interval", "autopilot_update_interval"] {
+        section.duration(key)?;
+    }
+    for key in ["autopilot_upgrade_version", "autopilot_redundancy_zone"] {
+        section.string(key)?;
+    }
     let at = section.location("retry_join_as_non_voter").filter(|_| config.retry_join_as_non_voter);
     if let Some(at) = at.filter(|_| config.retry_join.is_empty() && !config.auto_join) {
         return Err(at.error(NON_VOTER_NEEDS_RETRY_JOIN));

@@ -7,8 +7,8 @@
 pub(crate) mod background;
 mod cluster_settings;
 mod initial_records;
-pub mod membership;
-pub mod node;
+pub(crate) mod membership;
+pub(crate) mod node;
 pub mod pipeline;
 pub(crate) mod registry;
 mod settings;

@@ -129,6 +129,7 @@ impl RequestPath {
     }
 
     /// Returns the segments of the canonical path.
+    #[cfg(test)]
     pub fn segments(&self) -> impl Iterator<Item = &str> {
         segments(&self.text)
     }

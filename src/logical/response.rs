@@ -276,11 +276,6 @@ impl ResponseBody {
         Self::Logical(Logical { data: Some(data), ..Logical::default() })
     }
 
-    /// Creates a response that describes a new or renewed token.
-    pub fn auth(auth: Auth) -> Self {
-        Self::Logical(Logical { auth: Some(Box::new(auth)), ..Logical::default() })
-    }
-
     /// Creates a response whose data also appears at the top level of the document.
     pub fn data_and_top_level(data: Map<String, Value>) -> Self {
         Self::Logical(Logical { data: Some(data), also_top_level: true, ..Logical::default() })

@@ -19,10 +19,10 @@ mod model_tests;
 #[cfg(test)]
 mod tests;
 
-pub use acl::{Acl, AclDecision, AclRequest, Reason};
+pub use acl::{Acl, AclDecision, AclRequest};
 pub use cache::{EPOCH_PATH, PolicyCache};
-pub use param::{FORMER_NAMES, ParamValue};
-pub use parse::{Capability, CapabilitySet, Policy, PolicyError, Rule};
+pub use param::FORMER_NAMES;
+pub use parse::{Capability, Policy, Rule};
 pub(crate) use store::PolicyEpoch;
 #[cfg(test)]
 pub(crate) use store::PolicyText;

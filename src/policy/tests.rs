@@ -236,7 +236,7 @@ fn policies_are_combined_and_deny_takes_precedence() {
         data: &serde_json::Map::new(),
         wrap_ttl_s: None,
     });
-    assert_eq!(decision.reason, Reason::Denied);
+    assert_eq!(decision.reason, acl::Reason::Denied);
     assert!(!decision.sudo);
     let from: Vec<&str> = decision.sources.iter().map(|(name, _)| name.as_str()).collect();
     assert_eq!(from, ["p0", "p1", "p2"]);

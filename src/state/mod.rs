@@ -2,8 +2,8 @@
 //! scheduled tasks.
 
 pub mod blocking;
-pub mod cpu_work;
-pub mod fair_queue;
+mod cpu_work;
+mod fair_queue;
 pub mod mount_moves;
 pub mod mounts;
 pub mod parsed_cache;

@@ -29,7 +29,7 @@ pub(crate) use create::{CreateRequest, Creator};
 pub(crate) use find::{
     MAX_ANCESTORS, find_by_accessor, find_by_hash, find_by_token, hash_by_accessor, is_descendant,
 };
-pub use issue::{NewToken, TokenRequest, issue, normalize_policies};
+pub use issue::{TokenRequest, issue, normalize_policies};
 pub(crate) use issue::{describe_token, records, renewed_ttl, store_renewed};
 pub(crate) use revoke::CUBBYHOLE;
 pub(crate) use revoke::{consume_use, delete_revoked, revoke, revoke_orphan, revoked_with_data};

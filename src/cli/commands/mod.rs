@@ -17,7 +17,7 @@ mod path_help;
 mod policy;
 mod print;
 mod secrets;
-pub mod server;
+mod server;
 mod status;
 mod tls;
 mod token;

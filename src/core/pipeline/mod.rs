@@ -7,10 +7,10 @@
 //! Reading order: [`route`] and [`routes`] (the table of endpoints), this file, [`authorization`].
 //! Then `forward`, `leader` and `record_locks`, for requests that run on the leader.
 
-pub mod authorization;
-pub mod body_limit;
-pub mod canonical;
-pub mod context;
+pub(crate) mod authorization;
+pub(crate) mod body_limit;
+pub(crate) mod canonical;
+pub(crate) mod context;
 pub(super) mod engine_requests;
 mod forward;
 pub(super) mod in_flight;

@@ -4,7 +4,7 @@ mod access;
 mod canonical;
 pub mod engine_routes;
 mod fuzz;
-pub mod kv;
+mod kv;
 pub mod mount_view;
 mod page;
 mod restriction;

@@ -5,11 +5,11 @@ use std::time::Duration;
 use crate::common::{one_node, ready_cluster};
 use bytes::Bytes;
 use keystead::{
+    Operation,
     core::pipeline::{
         route::{Access, Action, Route, RunsOn},
         routes::{self, ENGINE_ROUTES},
     },
-    logical::request::Operation,
 };
 use keystead_chaos::{Client, Cluster, Response};
 use serde_json::{Value, json};

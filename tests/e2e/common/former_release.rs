@@ -2,6 +2,6 @@
 
 fn main() {
     #[cfg(debug_assertions)]
-    keystead::node::set_feature_level_for_tests(1);
+    keystead::set_feature_level_for_tests(1);
     std::process::exit(keystead::cli::main(std::env::args_os().collect()));
 }
