@@ -1,10 +1,13 @@
 //! Keystead: a Raft-replicated clustered key vault that answers the Vault HTTP API.
 //!
-//! Reading order: [`secret`], [`seal`] and [`barrier`] (what is sealed, and how), [`core`], `engines`
-//! and `auth` (a request's way through), `api` (HTTP), `node` (init, unseal, join: the life of a node),
-//! `server` (the process), [`config`], [`client`] and [`cli`]. Replication and storage are crates of
-//! their own; see `docs/design.md`.
+//! Reading order:
+//! 1. [`secret`], [`seal`] and [`barrier`]: what is encrypted, and with which keys.
+//! 2. [`framework`], [`engines`] and [`auth`]: endpoints and their records.
+//! 3. [`core`]: the request pipeline. [`api`]: HTTP.
+//! 4. [`node`]: init, unseal and join. [`server`]: the process.
+//! 5. [`config`], [`client`] and [`cli`].
 //!
+//! Replication and storage are crates of their own; see `docs/design.md`.//!
 //! The binary calls only [`cli::main`]. The other public items are for the end-to-end tests.
 //! Everything else is private, so that the compiler finds unused code.
 

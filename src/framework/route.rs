@@ -34,7 +34,7 @@ pub enum Access {
     KeyShares,
     /// Nodes of this cluster. For clients the path does not exist.
     ClusterMember,
-    /// The route of the mounted engine decides. If it has none, as `Token`.
+    /// The route of the mounted engine decides. A path without such a route needs a token.
     OfEngine,
 }
 
@@ -61,7 +61,7 @@ pub struct Route<A> {
     ///
     /// After other segments, the rest can be empty only in a listing.
     pub path: &'static str,
-    /// The operations that the route is for. Another route may have the same path and others.
+    /// The operations of the route. Another route may have the same path and other operations.
     pub operations: &'static [Operation],
     /// The callers that may use it.
     pub access: Access,

@@ -123,7 +123,7 @@ impl<'a> MountView<'a> {
         Task::take(self.mount.id, &TaskId::of(task), self.txn).map(drop)
     }
 
-    /// Has slow work done outside of the transaction. `start` describes the work.
+    /// Requests slow work outside of the transaction. `start` describes the work.
     ///
     /// The first call returns an error, which the caller must pass on. The handler or task runs again
     /// when the work is done. Then the call succeeds, and [`prepared`](Self::prepared) has the result.
@@ -146,6 +146,8 @@ impl<'a> MountView<'a> {
     }
 
     /// Keeps the writes so far: they are committed even if the request fails later.
+    ///
+    /// It has no effect in a task: a task that fails writes nothing.
     pub fn keep_writes(&mut self) {
         self.txn.keep_writes();
     }

@@ -461,8 +461,8 @@ async fn store_audit_hashes(core: Weak<Core>, mut stopping: watch::Receiver<bool
     }
 }
 
-/// Background task that runs garbage collection on the leader.
-/// It repeats this soon while there is garbage.
+/// Runs the background work of the leader: garbage collection, leases, scheduled tasks and more.
+/// The next step follows soon while there is more work.
 async fn run_garbage_collection(core: Weak<Core>, mut stopping: watch::Receiver<bool>) {
     const IDLE: Duration = Duration::from_secs(5);
     const SHORTEST: Duration = Duration::from_millis(1);

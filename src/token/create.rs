@@ -21,13 +21,14 @@ use crate::{
 #[derive(Default, Deserialize, JsonSchema)]
 #[serde(default)]
 pub(crate) struct CreateRequest {
-    /// The token itself, if the client wants to choose it. It needs sudo.
+    /// The token itself, if the client wants to choose it. It needs sudo, and must not have a ".".
     pub id: SecretString,
-    /// Policies of the token. The default is those of the parent.
+    /// Policies of the token. The default is allowed_policies of a role that restricts policies,
+    /// and otherwise the policies of the parent.
     policies: Vec<String>,
     /// Metadata, which audit entries show.
     pub meta: Option<Pairs>,
-    /// If true, the token is an orphan. It needs sudo.
+    /// If true, the token is an orphan. It needs sudo. With a role, the role decides instead.
     no_parent: bool,
     /// If true, the token does not get the policy "default".
     no_default_policy: bool,

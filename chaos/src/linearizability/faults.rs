@@ -74,7 +74,7 @@ impl Fault {
     ];
 
     /// Injects the fault into a random node, mostly the leader, and reverts it after a while.
-    /// The cluster needs a [`Net`](crate::Net).
+    /// The cluster needs a [`Net`](keystead_drill::Net).
     ///
     /// # Errors
     /// There is no leader, or a node cannot be restarted.

@@ -18,7 +18,7 @@ const RECOVERY: Duration = Duration::from_secs(20);
 
 /// Settings of a linearizability test: clients send operations while faults are injected.
 pub struct Trial<'a> {
-    /// An unsealed cluster, built with a [`Net`](crate::Net).
+    /// An unsealed cluster, built with a [`Net`](keystead_drill::Net).
     pub cluster: &'a Cluster,
     /// Seed of all random decisions.
     pub seed: u64,

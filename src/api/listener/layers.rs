@@ -242,7 +242,7 @@ async fn limit_duration(request: Box<Translated>, next: impl Next<Translated>) -
     })
 }
 
-/// Hands a request to the router of the front end.
+/// Passes a request to the router of the front end.
 #[allow(clippy::boxed_local, reason = "all layers pass the request in a box")]
 fn route(request: Box<Translated>) -> RouteFuture<Infallible> {
     let Translated { http, vault, .. } = *request;

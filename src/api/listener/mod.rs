@@ -71,7 +71,7 @@ pub type TlsSource = Arc<dyn Fn() -> Arc<rustls::ServerConfig> + Send + Sync>;
 
 /// Each client address may use this fraction of a listener's connections: a quarter.
 ///
-/// By default, that are 1,024. It is enough for a connection pool, and for several clients behind
+/// By default, that is 1,024. It is enough for a connection pool, and for several clients behind
 /// one NAT address.
 const ADDRESS_FRACTION: usize = 4;
 /// Unfinished TLS handshakes may use this fraction of the connections: half.

@@ -33,7 +33,7 @@ pub(super) struct RoleFields {
     secret_id_num_uses: Option<i64>,
     /// Lifetime of a secret ID. 0 is no limit.
     secret_id_ttl: Option<Ttl>,
-    /// Has no effect.
+    /// Stored and shown, without an effect.
     local_secret_ids: Option<bool>,
 }
 

@@ -7,6 +7,8 @@
 //! `reads`, `reads_on_leader` and `writes` take a function of a [`Call`], the fields and a
 //! transaction. `local`, `on_node` and `effect` take an `async fn` of a [`NodeCall`] and the
 //! fields. The fields are parsed after the request is authorized and audited.
+//!
+//! Engines use the `reads` and `writes` of [`crate::framework`] instead.
 
 use std::sync::Arc;
 

@@ -3,6 +3,9 @@
 //! The rows are beside their handlers. To add an endpoint, add a function and its row to a module
 //! in `MODULES`. The OpenAPI document, the help about paths and the warnings about unknown fields
 //! are made from the rows.
+//!
+//! The first two segments of a row's path must be literal. The tests below list the public paths,
+//! and the POSTs that only read. Add a new one to its list.
 
 use std::{collections::HashMap, sync::LazyLock};
 

@@ -44,9 +44,9 @@ struct HealthFields {
     sealedcode: Option<Value>,
     /// Status of a node that is not initialized. The default is 501.
     uninitcode: Option<Value>,
-    /// Status of a standby that has lost its leader.
+    /// Status of a standby that has lost its leader. The default is 474.
     haunhealthycode: Option<Value>,
-    /// Status of a node that was removed from the cluster.
+    /// Status of a node that was removed from the cluster. The default is 530.
     removedcode: Option<Value>,
     /// No effect. There is no replication between clusters.
     drsecondarycode: Option<Value>,

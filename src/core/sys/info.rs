@@ -59,7 +59,7 @@ pub(in crate::core) fn routes() -> Vec<Route> {
 #[derive(Default, Deserialize, JsonSchema)]
 #[serde(default)]
 struct MetricsFields {
-    /// prometheus for its text format. The default is JSON.
+    /// Format of the response: prometheus for its text format. The default is JSON.
     format: String,
 }
 

@@ -51,7 +51,7 @@ pub struct TuneFields {
     max_lease_ttl: Option<Value>,
     /// Stored with a new mount and shown, without an effect.
     force_no_cache: bool,
-    /// unauth shows the mount to clients without a token. hidden does not.
+    /// Whether clients without a token see the mount: unauth shows it, and hidden does not.
     listing_visibility: Option<String>,
     /// Type of an auth method's tokens: service, batch, default-service or default-batch.
     token_type: String,

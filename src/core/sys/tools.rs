@@ -34,7 +34,7 @@ struct RandomFields {
     bytes: Option<u64>,
     /// Encoding of the result: base64 (the default) or hex.
     format: String,
-    /// platform, seal or all. Each of them is the generator of the operating system.
+    /// Source of the bytes: platform, seal or all. Each is the generator of the operating system.
     source: String,
 }
 
@@ -43,7 +43,8 @@ struct RandomFields {
 struct HashFields {
     /// The data, in base64.
     input: SecretString,
-    /// sha2-256 (the default) or another size of sha2 or sha3, unless the path has it.
+    /// Hash algorithm, unless the path has it: sha2 or sha3 with 224, 256, 384 or 512 bits.
+    /// The default is sha2-256.
     algorithm: String,
     /// Encoding of the result: hex (the default) or base64.
     format: String,

@@ -129,22 +129,26 @@ static DESCRIPTION: LazyLock<Description> = LazyLock::new(|| Description {
 
 #[derive(Deserialize, JsonSchema)]
 struct ConfigFields {
-    /// Number of versions that are kept of each key. 0 means 10.
+    /// Number of versions that are kept of each key, unless the key has a larger setting.
+    /// If both are 0, 10 versions are kept.
     max_versions: Option<u64>,
     /// If true, every write needs the option cas.
     cas_required: Option<bool>,
-    /// Time after which a version is deleted. 0 is never.
+    /// Time after which a version is deleted, unless its key has a shorter time. With 0, only the
+    /// times of the keys apply. A negative time disables those, too.
     delete_version_after: Option<Seconds>,
 }
 
 #[derive(Default, Deserialize, JsonSchema)]
 #[serde(default)]
 struct MetadataFields {
-    /// Number of versions that are kept. 0 is the setting of the mount.
+    /// Number of versions that are kept. If the mount's setting is larger, that one applies.
+    /// If both are 0, 10 versions are kept.
     max_versions: Nullable<u64>,
     /// If true, every write needs the option cas.
     cas_required: Nullable<bool>,
-    /// Time after which a version is deleted. 0 is the setting of the mount.
+    /// Time after which a version is deleted. If the mount has a shorter time, that one applies.
+    /// 0 is the setting of the mount.
     delete_version_after: Nullable<Seconds>,
     /// Names and values that describe the secret. They are not versioned.
     custom_metadata: Nullable<BTreeMap<String, Option<String>>>,

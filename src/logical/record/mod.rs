@@ -33,6 +33,8 @@ pub trait Record: Encode + Decode<()> {
     /// The type of the previous version.
     type Previous: Record;
     /// The feature level of the first release that reads this version.
+    ///
+    /// The level of this release is `FEATURE_LEVEL` in `raft/src/transport/handshake.rs`.
     const FEATURE_LEVEL: u32;
     /// The first byte of the format.
     const VERSION: u8 = Self::Previous::VERSION + 1;

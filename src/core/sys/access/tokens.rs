@@ -92,7 +92,8 @@ pub(super) struct AccessorField {
 #[derive(Default, Deserialize, JsonSchema)]
 #[serde(default)]
 struct IncrementField {
-    /// Requested lifetime of the token from now on. The default is that of the last renewal.
+    /// Requested lifetime of the token from now on. The default is that of the last renewal, or for
+    /// the token of a login, the TTL of its role. A periodic token gets its period instead.
     increment: Ttl,
 }
 

@@ -237,7 +237,7 @@ struct AutopilotFields {
     dead_server_last_contact_threshold: Option<Seconds>,
     /// Number of log entries that a healthy member may lag behind.
     max_trailing_logs: Option<i64>,
-    /// Number of voters below which autopilot removes no member.
+    /// Minimum number of voters that remain when autopilot removes dead ones. It is at least 3.
     min_quorum: Option<i64>,
     /// Time for which a new member must be healthy before it becomes a voter.
     server_stabilization_time: Option<Seconds>,
