@@ -39,6 +39,6 @@ mod token;
 #[cfg(test)]
 mod layers_test;
 
-pub use logical::request::Operation;
+pub use logical::Operation;
 #[cfg(debug_assertions)]
 pub use node::set_feature_level_for_tests;

@@ -13,15 +13,11 @@ use sha2::{Digest as _, Sha256};
 use super::{AuditContext, settings::DeviceConfig};
 use crate::{
     logical::{
-        error::ApiError,
-        json,
-        request::Request,
-        response::{Auth, Logical, ResponseBody, WrapInfo, map_to_text, text_to_map},
-        time::rfc3339,
-        uuid,
+        ApiError, Auth, Logical, Request, ResponseBody, WrapInfo, json, map_to_text, text_to_map,
+        time::rfc3339, uuid,
     },
     secret::SecretString,
-    state::mounts::{MountEntry, PLUGIN_VERSION},
+    state::{MountEntry, PLUGIN_VERSION},
     token::TokenRecord,
 };
 

@@ -6,10 +6,10 @@ use tempfile::TempDir;
 use super::AllowedDevices;
 use crate::{
     core::{
-        pipeline::context::RequestContext,
+        pipeline::RequestContext,
         test_replica::{ROOT, TestNode, cluster_allowing, request},
     },
-    logical::request::{Operation, Request},
+    logical::{Operation, Request},
     secret::SecretString,
 };
 
@@ -131,7 +131,7 @@ async fn entries_have_the_fields_of_vault() {
         (&list[0], "/auth/policy_results", json!({ "allowed": true, "granting_policies": granting })),
         (&list[0], "/auth/remaining_uses", json!(5)),
         (&list[0], "/request/mount_class", json!("secret")),
-        (&list[0], "/request/mount_running_version", json!(crate::state::mounts::PLUGIN_VERSION)),
+        (&list[0], "/request/mount_running_version", json!(crate::state::PLUGIN_VERSION)),
         (&list[1], "/error", Value::Null),
         (&denied[1], "/auth/policy_results", json!({ "allowed": false })),
         (&root[0], "/request/client_id", json!("0DHqvq2D77kL2/JTPSZkTMJbkFVmUu0TzMi0jiXcFy8=")),

@@ -38,9 +38,9 @@ pub use settings::{AUDIT_PATH, AuditTable};
 pub use crate::config::AuditDeviceKind as DeviceKind;
 
 use crate::{
-    logical::{error::ApiError, request::Request, response::ResponseBody},
+    logical::{ApiError, Request, ResponseBody},
     secret::SecretString,
-    state::mounts::{MountEntry, MountTable},
+    state::{MountEntry, MountTable},
     token::TokenRecord,
 };
 use device::{Device, WriterStatus};

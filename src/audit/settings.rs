@@ -12,16 +12,14 @@ use super::{AllowedDevices, DeviceKind, chain::ChainHead, entry::Salt, file, sin
 use crate::{
     barrier::MountId,
     logical::{
-        error::ApiError,
+        ApiError, Request, ResponseBody,
         fields::{Pairs, parse_bool},
-        path::segments,
         record::record,
-        request::Request,
-        response::ResponseBody,
+        segments,
         time::rfc3339,
     },
     secret::{SecretString, random_array},
-    state::transaction::Transaction,
+    state::Transaction,
 };
 
 /// Storage path of the [`AuditTable`]. The record always exists; every request reads it.

@@ -15,7 +15,7 @@ use super::{
     file::{length_without_partial_entry, line_start, open_file},
     settings::DeviceConfig,
 };
-use crate::{logical::time::parse_duration_s, state::blocking::blocking_if};
+use crate::{logical::time::parse_duration_s, state::blocking_if};
 
 /// Time limit for connecting, and for writing unless the device has the option `write_timeout`.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(2);

@@ -22,7 +22,7 @@ use crate::{
         Settings,
         test_replica::{ROOT, TestNode, cluster_allowing, cluster_with, logical, request},
     },
-    logical::{error::ApiError, request::Operation, response::ResponseBody},
+    logical::{ApiError, Operation, ResponseBody},
     secret::SecretString,
 };
 

@@ -11,7 +11,7 @@ use crate::{
     logical::record::kind,
     seal::SealConfig,
     secret::RootKey,
-    state::{records::seal_config_and_keyring_keys, transaction::open_any},
+    state::{open_any, records::seal_config_and_keyring_keys},
 };
 
 /// The seal configuration and the keyring of a snapshot, which are needed to decrypt it.

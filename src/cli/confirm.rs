@@ -1,7 +1,6 @@
 //! Confirmation by the user before a command deletes or replaces data.
 
-use super::flags::{Flag, Kind};
-use super::{Invocation, RequestMode};
+use super::{Flag, Invocation, Kind, RequestMode};
 
 /// Flag that skips the question of [`Invocation::confirm`].
 pub const YES: Flag = Flag::new("yes", Kind::Bool, "Do not ask for confirmation.");

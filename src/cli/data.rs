@@ -3,7 +3,7 @@
 use serde_json::{Map, Value};
 use zeroize::Zeroizing;
 
-use super::ui::Ui;
+use super::Ui;
 use crate::logical::json;
 
 /// Parses the `key=value` arguments of a command into one JSON object.

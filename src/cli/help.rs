@@ -1,8 +1,6 @@
 //! Generates help texts from the table of commands.
 
-use super::commands;
-use super::flags::{Flag, Kind, hint};
-use super::{Command, Program, ui::wrap};
+use super::{Command, Flag, Kind, Program, commands, flags::hint, ui::wrap};
 
 /// Returns the help text of the program: the list of commands without subcommands.
 pub fn top_level(program: Program) -> String {

@@ -31,14 +31,19 @@ mod ui;
 
 use std::ffi::OsString;
 
-use crate::client::{Cause, ClientError};
-use crate::seal;
-use environment::Environment;
-use flags::{Flag, Kind, ParsedFlags};
-use output::Format;
-use request_error::RequestError;
-use session::Session;
-use ui::Ui;
+use self::{
+    environment::Environment,
+    flags::{Flag, Kind, ParsedFlags},
+    output::{Document, Format},
+    request_error::RequestError,
+    secret::Secret,
+    session::Session,
+    ui::Ui,
+};
+use crate::{
+    client::{Cause, ClientError},
+    seal,
+};
 
 /// Runs the command line of this process, and returns its exit code.
 pub fn main(args: Vec<OsString>) -> i32 {

@@ -2,12 +2,8 @@
 
 use serde_json::{Map, Value};
 
-use super::{
-    data::parse_object,
-    output::{self, Document, Format},
-    ui::Ui,
-};
-use crate::logical::timestamp::Timestamp;
+use super::{Document, Format, Ui, data::parse_object, output};
+use crate::logical::Timestamp;
 
 /// A parsed API response of Vault's format, with lease, `data`, `auth` and `wrap_info`.
 ///

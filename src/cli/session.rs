@@ -9,16 +9,16 @@ use http::{HeaderName, HeaderValue, StatusCode};
 use serde_json::Value;
 use zeroize::Zeroizing;
 
-use super::duration::GoDuration;
-use super::environment::Environment;
-use super::request_error::RequestError;
-use super::request_preview::{
-    CurlTls, canonical_header_name, escape_double_quotes, escape_single_quotes, required_policy,
+use super::{
+    Invocation, RequestError, RequestMode, Secret,
+    duration::GoDuration,
+    environment::Environment,
+    request_preview::{
+        CurlTls, canonical_header_name, escape_double_quotes, escape_single_quotes, required_policy,
+    },
+    settings::ConnectionSettings,
+    token_helper::TokenHelper,
 };
-use super::secret::Secret;
-use super::settings::ConnectionSettings;
-use super::token_helper::TokenHelper;
-use super::{Invocation, RequestMode};
 use crate::client::{Address, Client, ClientConfig, HttpResponse, Scheme, Token, escape_path, escape_query};
 
 /// Address of the server if neither `-address` nor `VAULT_ADDR` is set.

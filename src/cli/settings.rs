@@ -6,9 +6,7 @@ use std::time::Duration;
 use http::{HeaderName, HeaderValue};
 use keystead_tls::ClientTls;
 
-use super::duration::GoDuration;
-use super::environment::Environment;
-use super::flags::{self, Flag, Kind, ParsedFlags};
+use super::{Flag, Kind, ParsedFlags, duration::GoDuration, environment::Environment, flags};
 use crate::client::ProxySettings;
 
 /// Flags of all commands that call the API.

@@ -9,10 +9,8 @@ use std::process::{Command, Stdio};
 
 use zeroize::Zeroizing;
 
-use super::environment::Environment;
-use super::flags::hint;
-use crate::client::Token;
-use crate::config::hcl;
+use super::{environment::Environment, flags::hint};
+use crate::{client::Token, config::hcl};
 
 /// The only key that the configuration file of the command line supports.
 const KEY: &str = "token_helper";

@@ -4,8 +4,7 @@ use std::io::{self, BufRead, IsTerminal, Write};
 
 use zeroize::Zeroizing;
 
-use super::environment::Environment;
-use super::prompt;
+use super::{environment::Environment, prompt};
 
 /// The input and output streams of a command: results, errors and warnings, and user input.
 ///

@@ -7,13 +7,10 @@ use crate::{
     audit::{AUDIT_PATH, AuditTable},
     barrier::MountId,
     lease::{REVOCATIONS_PATH, Revocations},
-    logical::error::ApiError,
+    logical::ApiError,
     policy::{EPOCH_PATH, PolicyEpoch},
     secret::SecretString,
-    state::{
-        mounts::{MOUNTS_PATH, MountTable},
-        transaction::{seal_record, seal_vault_record},
-    },
+    state::{MOUNTS_PATH, MountTable, seal_record, seal_vault_record},
     token::{self, TokenRecord, Unsealed},
 };
 

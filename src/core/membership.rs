@@ -6,7 +6,7 @@ use keystead_raft::{
 };
 use serde_json::{Map, Value};
 
-use crate::logical::error::ApiError;
+use crate::logical::ApiError;
 
 /// A function that changes autopilot's configuration.
 pub type AutopilotChange = Box<dyn Fn(&mut AutopilotConfig) -> Result<(), MembershipError> + Send + Sync>;

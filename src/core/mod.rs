@@ -37,22 +37,18 @@ use self::{
     cluster_settings::{ALLOW_LIST_PATH, CORS_PATH, CorsConfig},
     node::Node,
     pipeline::{
-        context::MAX_UPLOADS, in_flight::InFlightRequests, record_locks::RecordLocks,
-        request_metrics::RequestMetrics, single_flight::SingleFlight,
+        MAX_UPLOADS, in_flight::InFlightRequests, record_locks::RecordLocks, request_metrics::RequestMetrics,
+        single_flight::SingleFlight,
     },
 };
 use crate::{
     audit::{AUDIT_PATH, AuditTable, Broker},
     config::AllowList,
     lease::{LeaseCleanup, REVOCATIONS_PATH, Revocations},
-    logical::{error::ApiError, record::Record},
+    logical::{ApiError, record::Record},
     policy::PolicyCache,
     quota::{RATE_LIMITS_PATH, RateLimiter, Recount, rate_limit::RateLimits},
-    state::{
-        mounts::{LeaseLimits, MountCache},
-        record_cache::RecordCache,
-        transaction::Transaction,
-    },
+    state::{LeaseLimits, MountCache, RecordCache, Transaction},
     token::Unsealed,
 };
 

@@ -19,10 +19,7 @@ use serde_json::{Map, Value};
 use super::membership::Membership;
 use crate::{
     backup::Inspection,
-    logical::{
-        error::ApiError,
-        response::{Download, HealthState},
-    },
+    logical::{ApiError, Download, HealthState},
     secret::{RootKey, SecretString},
     token::Unsealed,
 };

@@ -5,8 +5,8 @@ use crate::{
     auth,
     engines::{cubbyhole::Cubbyhole, kv_v1::KvV1, kv_v2::KvV2},
     framework::{Access, AuthMethod, Engine, EngineRoute, help, route},
-    logical::{error::ApiError, record::upgrade_needed, request::Operation},
-    state::mounts::{MountEntry, MountTable},
+    logical::{ApiError, Operation, record::upgrade_needed},
+    state::{MountEntry, MountTable},
 };
 
 /// All secrets engines.

@@ -7,7 +7,7 @@ use keystead_storage::LogEngineName;
 use crate::{
     audit::AllowedDevices,
     config::{UnauthenticatedAccess, UserLockouts},
-    state::mounts::DEFAULT_LEASE_TTL_S,
+    state::DEFAULT_LEASE_TTL_S,
 };
 
 /// The storage type of clusters, as in the configuration file.

@@ -34,10 +34,7 @@ use crate::{
     audit::AllowedDevices,
     barrier::{Barrier, Keyring, VaultId},
     logical::{
-        error::ApiError,
-        path::RequestPath,
-        request::{Operation, Request},
-        response::{Download, Logical, Response, ResponseBody, text_to_map},
+        ApiError, Download, Logical, Operation, Request, RequestPath, Response, ResponseBody, text_to_map,
     },
     secret::{DerivedKey, SecretString},
     token::Unsealed,
@@ -619,7 +616,7 @@ pub fn cluster_with(settings: &Settings) -> (TestNode, TestNode) {
         cluster_name: "test".to_owned(),
         token_key: crate::token::TokenKey::new(&DerivedKey::filled(|key| key.fill(9))),
         tokens: crate::token::TokenCache::default(),
-        parsed: crate::state::parsed_cache::ParsedCache::default(),
+        parsed: crate::state::ParsedCache::default(),
         leases: crate::quota::LeaseCounter::default(),
     });
     shared.apply_writes(initial_writes(&unsealed, &SecretString::new(ROOT.to_owned()), 1_000, true).unwrap());

@@ -9,12 +9,12 @@ use crate::{
         writes,
     },
     logical::{
-        error::ApiError,
+        ApiError,
+        Operation::{self, Delete, List, Read, Update},
+        ResponseBody,
         fields::AnyFields,
-        path::segments,
         record::kind,
-        request::Operation::{self, Delete, List, Read, Update},
-        response::{ResponseBody, text_to_map},
+        segments, text_to_map,
     },
     token::TokenType,
 };

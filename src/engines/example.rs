@@ -10,11 +10,11 @@ use serde_json::Map;
 use crate::{
     framework::{Access, Description, Engine, EngineRequest, MountView, reads, route, writes},
     logical::{
-        error::ApiError,
+        ApiError,
+        Operation::{Read, Update},
+        ResponseBody,
         fields::Ttl,
         record::record,
-        request::Operation::{Read, Update},
-        response::ResponseBody,
         uuid,
     },
     secret::SecretString,

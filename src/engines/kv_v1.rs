@@ -10,15 +10,15 @@ use crate::{
         writes,
     },
     logical::{
-        error::ApiError,
+        ApiError, Logical,
+        Operation::{self, Delete, List, Read, Update},
+        ResponseBody,
         fields::AnyFields,
-        path::segments,
         record::kind,
-        request::Operation::{self, Delete, List, Read, Update},
-        response::{Logical, ResponseBody, text_to_map},
+        segments, text_to_map,
         time::parse_duration_s,
     },
-    state::mounts::MountEntry,
+    state::MountEntry,
 };
 
 /// The secrets engine KV version 1.

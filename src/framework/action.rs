@@ -5,8 +5,8 @@ use super::{
     route::{self, Handler, Route},
 };
 use crate::{
-    logical::{error::ApiError, fields::RequestFields, response::ResponseBody},
-    state::preparation::Preparation,
+    logical::{ApiError, ResponseBody, fields::RequestFields},
+    state::Preparation,
 };
 
 /// An endpoint of a secrets engine or auth method.

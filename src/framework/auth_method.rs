@@ -2,10 +2,7 @@
 
 use super::{Engine, EngineRequest, MountView};
 use crate::{
-    logical::{
-        error::ApiError,
-        response::{Logical, ResponseBody},
-    },
+    logical::{ApiError, Logical, ResponseBody},
     token::{self, TokenRecord, TokenRequest},
 };
 

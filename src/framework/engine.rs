@@ -5,16 +5,9 @@ use serde::Serialize;
 use super::{EngineRoute, MountView, dispatch, route};
 use crate::{
     config::LockoutConfig,
-    logical::{
-        error::ApiError,
-        request::{Operation, Request},
-        response::ResponseBody,
-    },
+    logical::{ApiError, Operation, Request, ResponseBody},
     secret::{SecretBytes, SecretString},
-    state::{
-        mounts::{LeaseLimits, MountEntry},
-        transaction::ListEntry,
-    },
+    state::{LeaseLimits, ListEntry, MountEntry},
     token::{TokenHash, TokenRecord, Unsealed, token_hash},
 };
 

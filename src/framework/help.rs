@@ -5,7 +5,7 @@ use std::fmt::Write;
 use serde_json::Value;
 
 use super::route::Route;
-use crate::logical::request::Operation;
+use crate::logical::Operation;
 
 /// Describes the fields of the routes that match `path`, and lists all `routes`.
 ///

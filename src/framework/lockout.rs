@@ -14,12 +14,12 @@ use super::MountView;
 use crate::{
     config::{LockoutConfig, UserLockouts},
     logical::{
-        error::ApiError,
+        ApiError,
         fields::{Ttl, parse_value},
         record::record,
     },
     secret::random_array,
-    state::{mounts::MountEntry, transaction::Transaction},
+    state::{MountEntry, Transaction},
     token::Unsealed,
 };
 

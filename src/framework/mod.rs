@@ -10,7 +10,7 @@ pub mod help;
 pub mod lockout;
 pub mod openapi;
 pub mod route;
-pub mod token_params;
+mod token_params;
 mod view;
 
 pub use self::{
@@ -18,5 +18,6 @@ pub use self::{
     auth_method::{AuthMethod, login_response},
     engine::{Description, Engine, EngineRequest, list_response, to_json_bytes},
     route::{Access, route},
+    token_params::{TokenFields, TokenParams, check_cidrs},
     view::MountView,
 };

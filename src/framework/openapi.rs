@@ -3,7 +3,7 @@
 use serde_json::{Map, Value, json};
 
 use super::route::{Access, Route, params};
-use crate::logical::{page, request::Operation};
+use crate::logical::{Operation, Page};
 
 /// An OpenAPI 3.0 document.
 #[derive(Default)]
@@ -95,9 +95,9 @@ fn describe_operation<A>(entry: &mut Value, path: &str, operation: Operation, ro
     match operation {
         // If a path can be read and listed, the query `list` selects the operation.
         Operation::Read | Operation::List if entry.get("get").is_some() => {
-            description["parameters"] = page::openapi_parameters(false);
+            description["parameters"] = Page::openapi_parameters(false);
         }
-        Operation::List => description["parameters"] = page::openapi_parameters(true),
+        Operation::List => description["parameters"] = Page::openapi_parameters(true),
         Operation::Read if route.operations.len() == 1 && !query.is_empty() => {
             description["parameters"] = query.into()
         }
@@ -115,7 +115,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
-    use crate::{core::registry, state::mounts::MountEntry};
+    use crate::{core::registry, state::MountEntry};
 
     fn paths(mount: &MountEntry) -> Map<String, Value> {
         let mut document = Document::default();

@@ -9,10 +9,8 @@
 //! fields of the request: see [`crate::logical::fields`].
 
 use crate::logical::{
-    error::ApiError,
+    ApiError, Operation, Request, ResponseBody,
     fields::{FieldList, RequestFields},
-    request::{Operation, Request},
-    response::ResponseBody,
 };
 
 /// Which callers may use an endpoint. Engines use the first four.

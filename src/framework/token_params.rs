@@ -8,7 +8,7 @@ use serde_json::{Map, Value};
 use super::EngineRequest;
 use crate::{
     config::IpRange,
-    logical::{client_address::without_host_masks, error::ApiError, fields::Ttl},
+    logical::{ApiError, client_address::without_host_masks, fields::Ttl},
     policy::FORMER_NAMES,
     token::{TokenRecord, TokenRequest, TokenType, normalize_policies},
 };

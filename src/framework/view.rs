@@ -5,14 +5,11 @@ use std::{borrow::Cow, sync::Arc};
 use super::EngineRequest;
 use crate::{
     barrier::{MountId, RecordType},
-    logical::{error::ApiError, page::Page, record::Record},
+    logical::{ApiError, Page, record::Record},
     secret::SecretBytes,
     state::{
-        mounts::MountEntry,
-        parsed_cache::Parsed,
-        preparation::Preparation,
+        ListEntry, MountEntry, Parsed, Preparation, Transaction,
         tasks::{Task, TaskId},
-        transaction::{ListEntry, Transaction},
     },
     token::{CUBBYHOLE, Unsealed, token_hash},
 };

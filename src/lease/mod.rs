@@ -13,16 +13,15 @@ use bincode::{Decode, Encode};
 use keystead_storage::{Child, EncryptedState, FolderKey, RecordKey};
 
 use super::{
-    logical::{error::ApiError, record::record, response::ResponseBody},
-    state::{
-        mounts::MountTable,
-        tasks::Task,
-        transaction::{Transaction, storage_error},
-    },
-    token::Unsealed,
-    token::{self, TokenHash, TokenRecord},
+    logical::record::record,
+    state::tasks::Task,
+    token::{self, TokenHash, TokenRecord, Unsealed},
 };
-use crate::barrier::MountId;
+use crate::{
+    barrier::MountId,
+    logical::{ApiError, ResponseBody},
+    state::{MountTable, Transaction, storage_error},
+};
 
 /// The name of the policy of wrapping tokens.
 pub const WRAPPING_POLICY: &str = "response-wrapping";

@@ -1,21 +1,35 @@
 //! The requests and responses of the vault, independent of HTTP, as in Vault's package `logical`.
 //!
-//! The main types are [`Request`](request::Request), [`Response`](response::Response) and
-//! [`ApiError`](error::ApiError). The other modules parse what a request contains: its path, JSON
-//! body, fields and durations. They reject ambiguous input, and their errors never repeat a value
-//! that a client has sent.
+//! The main types are [`Request`], [`Response`] and [`ApiError`]. The rest parses what a request
+//! contains: its path, JSON body, fields and durations. The parsers reject ambiguous input, and
+//! their errors never repeat a value that a client has sent.
 
 pub mod client_address;
-pub mod error;
+mod error;
 pub mod fields;
-pub mod glob;
+mod glob;
 pub mod go_json;
 pub mod json;
-pub mod page;
-pub mod path;
+mod page;
+mod path;
 pub mod record;
-pub mod request;
-pub mod response;
+mod request;
+mod response;
 pub mod time;
-pub mod timestamp;
+mod timestamp;
 pub mod uuid;
+
+#[cfg(test)]
+pub use self::path::{MAX_PATH_BYTES, MAX_PATH_SEGMENTS, MAX_SEGMENT_BYTES};
+pub use self::{
+    error::ApiError,
+    glob::glob_matches,
+    page::Page,
+    path::{RequestPath, RequestPathError, segments},
+    request::{Operation, Request, new_request_id, not_enough_memory, parse_body, parse_query},
+    response::{
+        Auth, Download, HealthState, KvVersion, Logical, Response, ResponseBody, WrapInfo, map_to_text,
+        text_to_map,
+    },
+    timestamp::Timestamp,
+};

@@ -3,11 +3,7 @@
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::{
-    error::ApiError,
-    request::{Operation, Request},
-    response::ResponseBody,
-};
+use super::{ApiError, Operation, Request, ResponseBody};
 
 /// The part of a sorted list that a client asks for. The default is the whole list.
 #[derive(Default)]
@@ -56,6 +52,20 @@ impl Page {
         data.insert("keys".to_owned(), keys.into());
         Ok(body)
     }
+
+    /// Returns the parameters of a LIST request for an OpenAPI document.
+    ///
+    /// `required` is false if the path can be read, too.
+    pub fn openapi_parameters(required: bool) -> Value {
+        let parameter = |name: &str, description: &str, required: bool, schema: Value| json!({ "description": description, "in": "query", "name": name, "required": required, "schema": schema });
+        let typed = |name: &str| json!({ "type": name });
+        let list = if required { json!({ "type": "string", "enum": ["true"] }) } else { typed("string") };
+        Value::Array(vec![
+            parameter("list", "Return a list if `true`", required, list),
+            parameter("after", "List only the keys that sort after this one", false, typed("string")),
+            parameter("limit", "Maximum number of keys to list", false, typed("integer")),
+        ])
+    }
 }
 
 impl Request {
@@ -76,18 +86,4 @@ impl Request {
     pub fn common_fields(&self) -> &'static [&'static str] {
         if self.operation == Operation::List { &Page::FIELDS } else { &[] }
     }
-}
-
-/// Returns the parameters of a LIST request for an OpenAPI document.
-///
-/// `required` is false if the path can be read, too.
-pub fn openapi_parameters(required: bool) -> Value {
-    let parameter = |name: &str, description: &str, required: bool, schema: Value| json!({ "description": description, "in": "query", "name": name, "required": required, "schema": schema });
-    let typed = |name: &str| json!({ "type": name });
-    let list = if required { json!({ "type": "string", "enum": ["true"] }) } else { typed("string") };
-    Value::Array(vec![
-        parameter("list", "Return a list if `true`", required, list),
-        parameter("after", "List only the keys that sort after this one", false, typed("string")),
-        parameter("limit", "Maximum number of keys to list", false, typed("integer")),
-    ])
 }

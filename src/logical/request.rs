@@ -6,11 +6,12 @@ use percent_encoding::percent_decode_str;
 use serde_json::{Map, Value};
 
 use super::{
-    error::ApiError,
+    ApiError, RequestPath,
     json::{self, JsonError},
-    path::{RequestPath, has_valid_escapes},
+    map_to_text,
+    path::has_valid_escapes,
     record::{Record, record},
-    response::{map_to_text, text_to_map},
+    text_to_map,
 };
 use crate::secret::{SecretBytes, SecretString, random_array};
 

@@ -11,8 +11,7 @@ use serde_json::{Map, Value};
 use tokio::sync::mpsc;
 
 use super::{
-    error::ApiError,
-    json,
+    ApiError, json,
     record::{Record, record},
 };
 use crate::secret::{SecretBytes, SecretString};

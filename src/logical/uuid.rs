@@ -1,6 +1,6 @@
 //! UUIDs in text form (RFC 9562).
 
-use super::request::new_request_id;
+use super::new_request_id;
 use crate::barrier::MountId;
 
 /// Returns a random UUID, version 4.

@@ -11,7 +11,7 @@ use serde_json::{Map, Value};
 use super::VaultNode;
 use crate::{
     core::membership::{AutopilotChange, Membership, RotationChange},
-    logical::error::ApiError,
+    logical::ApiError,
 };
 
 impl VaultNode {

@@ -67,7 +67,7 @@ pub use seals::Seals;
 
 use crate::{
     core::Core,
-    logical::{error::ApiError, uuid},
+    logical::{ApiError, uuid},
     seal::SealConfig,
     secret::SecretString,
     state::records,

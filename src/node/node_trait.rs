@@ -21,7 +21,7 @@ use crate::{
             Warning,
         },
     },
-    logical::{error::ApiError, response::Download},
+    logical::{ApiError, Download},
     seal::{SealConfig, SealKind},
     secret::SecretString,
     token::Unsealed,

@@ -22,7 +22,7 @@ use crate::{
         GenerateRootRequest, InitRequest, InitResponse, Node as _, RekeyRequest, RekeyTarget, ResetRequest,
         RestoreRequest, SealStatus, UnsealRequest,
     },
-    logical::error::ApiError,
+    logical::ApiError,
     seal::{self, InitParams, SealConfig, Share, SharePoint},
     secret::{SecretString, ShareBytes},
     state::records,

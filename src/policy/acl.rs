@@ -19,7 +19,7 @@ use super::{
     param,
     parse::{Capability, CapabilitySet, Policy, Rule, add_values, smaller_limit},
 };
-use crate::logical::{path::RequestPath, request::Operation};
+use crate::logical::{Operation, RequestPath};
 
 /// Endpoints whose paths name a mount or audit device.
 /// These names are stored with a trailing slash, and a rule may contain it.

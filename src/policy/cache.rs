@@ -7,11 +7,8 @@ use keystead_storage::{Cache, RecordKey, Version};
 use super::{acl::Acl, parse::Policy, store};
 use crate::{
     barrier::{Barrier, MountId},
-    logical::error::ApiError,
-    state::{
-        record_cache::RecordCache,
-        transaction::{Transaction, record_key},
-    },
+    logical::ApiError,
+    state::{RecordCache, Transaction, record_key},
     token::TokenRecord,
 };
 

@@ -8,7 +8,7 @@ use proptest::{collection::vec, prelude::*};
 use serde_json::Map;
 
 use super::*;
-use crate::logical::{path::RequestPath, request::Operation};
+use crate::logical::{Operation, RequestPath};
 
 /// Whether a pattern matches a path.
 fn matches(pattern: &[u8], path: &[u8], at_start: bool) -> bool {

@@ -7,7 +7,7 @@ use std::{borrow::Cow, collections::BTreeSet, iter::once};
 
 use serde_json::Value;
 
-use crate::logical::{fields::parse_bool, glob::glob_matches, time::parse_duration_s};
+use crate::logical::{fields::parse_bool, glob_matches, time::parse_duration_s};
 
 /// A permitted or denied value of a request parameter in a policy rule.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]

@@ -7,7 +7,7 @@ use serde_json::Value as Json;
 use super::param::ParamValue;
 use crate::{
     config::hcl::{self, Item, Value},
-    logical::{request::Operation, time::parse_duration_s},
+    logical::{Operation, time::parse_duration_s},
 };
 
 /// A capability in a policy rule, such as `read`.

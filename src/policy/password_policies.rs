@@ -14,9 +14,9 @@ use zeroize::Zeroizing;
 use crate::{
     barrier::MountId,
     config::hcl,
-    logical::{error::ApiError, record::record, request::Request, response::ResponseBody},
+    logical::{ApiError, Request, ResponseBody, record::record},
     secret::fill_random,
-    state::{blocking::blocking_if, transaction::Transaction},
+    state::{Transaction, blocking_if},
 };
 
 /// Permitted lengths of a password, as in Vault.

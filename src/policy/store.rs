@@ -9,8 +9,8 @@ use serde_json::{Map, Value};
 use super::{builtin, cache::EPOCH_PATH, parse::Policy};
 use crate::{
     barrier::MountId,
-    logical::{error::ApiError, record::record, request::Request, response::ResponseBody},
-    state::transaction::Transaction,
+    logical::{ApiError, Request, ResponseBody, record::record},
+    state::Transaction,
 };
 
 const ROOT: &str = "root";

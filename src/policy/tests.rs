@@ -3,7 +3,7 @@ use std::sync::Arc;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::logical::{path::RequestPath, request::Operation};
+use crate::logical::{Operation, RequestPath};
 
 fn acl(texts: &[&str]) -> Acl {
     let policies: Vec<Arc<Policy>> = texts

@@ -22,12 +22,9 @@ use super::{
 };
 use crate::{
     barrier::MountId,
-    logical::{error::ApiError, record::record, response::ResponseBody},
+    logical::{ApiError, ResponseBody, record::record},
     secret::random_array,
-    state::{
-        mounts::MountTable,
-        transaction::{Transaction, record_key},
-    },
+    state::{MountTable, Transaction, record_key},
     token::{TokenHash, TokenRecord, TokenType},
 };
 

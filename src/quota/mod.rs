@@ -20,7 +20,7 @@ pub(crate) use rate_limit::{RATE_LIMITS_PATH, RateLimiter};
 pub(crate) use recount::Recount;
 pub(crate) use scope::ScopeFields;
 
-use crate::{logical::error::ApiError, state::transaction::Transaction};
+use crate::{logical::ApiError, state::Transaction};
 
 /// Maximum number of quotas of each type: rate limits, lease counts.
 const MAX_QUOTAS: usize = 512;

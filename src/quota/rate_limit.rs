@@ -16,14 +16,12 @@ use super::{
 };
 use crate::{
     logical::{
+        ApiError, Operation, Request, ResponseBody,
         client_address::ip,
-        error::ApiError,
         fields::{Seconds, parse_value},
         record::record,
-        request::{Operation, Request},
-        response::ResponseBody,
     },
-    state::{mounts::MountTable, transaction::Transaction},
+    state::{MountTable, Transaction},
 };
 
 /// Storage path of the record with all rate limit quotas ([`RateLimits`]).

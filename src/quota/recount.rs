@@ -15,13 +15,10 @@ use super::{
 use crate::{
     barrier::MountId,
     logical::{
-        error::ApiError,
+        ApiError,
         record::{Record as _, kind},
     },
-    state::{
-        mounts::MountTable,
-        transaction::{Transaction, storage_error},
-    },
+    state::{MountTable, Transaction, storage_error},
     token::TokenRecord,
 };
 

@@ -4,7 +4,7 @@ use bincode::{Decode, Encode};
 use schemars::JsonSchema;
 use serde::Deserialize;
 
-use crate::{logical::error::ApiError, state::mounts::MountTable};
+use crate::{logical::ApiError, state::MountTable};
 
 /// The requests that a quota applies to.
 /// These are all requests, those to a mount, those to paths in a mount, or logins with a role.
@@ -144,8 +144,8 @@ mod tests {
     use super::*;
     use crate::{
         core::pipeline::canonical::canonical_path,
-        logical::{fields::parse, request::Operation, response::text_to_map},
-        state::mounts::MountEntry,
+        logical::{Operation, fields::parse, text_to_map},
+        state::MountEntry,
     };
 
     fn scope(data: &str) -> Result<Scope, String> {

@@ -16,15 +16,10 @@ use crate::{
         test_replica::{Fault, TestNode, cluster, leader, logical, request},
     },
     logical::{
-        error::ApiError,
+        ApiError, Operation, ResponseBody,
         record::{Record, kind},
-        request::Operation,
-        response::ResponseBody,
     },
-    state::{
-        mounts::MountTable,
-        transaction::{Transaction, seal_record},
-    },
+    state::{MountTable, Transaction, seal_record},
     token::TokenRecord,
 };
 

@@ -71,9 +71,8 @@ pub async fn single(args: &ServerArgs) -> Result<(), CommandError> {
         Server::start(&config, DevSettings { dev_mounts: true, stop_with_parent: false, root_token }).await?;
     say(&server.banner(&config));
 
-    let failed = |e: crate::logical::error::ApiError| {
-        CommandError(format!("the development server cannot start: {e}"))
-    };
+    let failed =
+        |e: crate::logical::ApiError| CommandError(format!("the development server cannot start: {e}"));
     let request = InitRequest { secret_shares: 1, secret_threshold: 1, ..InitRequest::default() };
     let init = server.node.init(request).await.map_err(failed)?;
     let key = init.keys_base64.first().cloned();

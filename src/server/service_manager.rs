@@ -6,7 +6,7 @@ use std::{sync::Arc, time::Duration};
 use sd_notify::NotifyState;
 use tokio::time::Instant;
 
-use crate::{core::node::Node as _, logical::response::HealthState, node::VaultNode};
+use crate::{core::node::Node as _, logical::HealthState, node::VaultNode};
 
 /// Time between two checks of the node's state.
 const INTERVAL: Duration = Duration::from_secs(1);

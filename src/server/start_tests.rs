@@ -143,10 +143,10 @@ async fn server_removes_its_temporary_files() {
         let kind = config.storage.kind();
         let banner = server.banner(&config);
         assert!(banner.contains(&format!("Storage: {kind}\n")) && banner.contains("unix (addr:"), "{banner}");
-        let path = crate::logical::path::RequestPath::from_encoded("sys/seal-status").unwrap();
-        let request = crate::logical::request::Request::new(crate::logical::request::Operation::Read, path);
+        let path = crate::logical::RequestPath::from_encoded("sys/seal-status").unwrap();
+        let request = crate::logical::Request::new(crate::logical::Operation::Read, path);
         let answer = server.core.handle(request).await.result;
-        let Ok(crate::logical::response::ResponseBody::Raw(body)) = answer else { panic!("{answer:?}") };
+        let Ok(crate::logical::ResponseBody::Raw(body)) = answer else { panic!("{answer:?}") };
         assert!(body.contains(&format!("\"storage_type\":\"{kind}\"")), "{body}");
         assert_eq!(fs::read_to_string(&pid).unwrap().trim(), std::process::id().to_string());
         let temporary = server.temporary_directory();

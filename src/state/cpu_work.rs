@@ -6,7 +6,7 @@ use std::{
 };
 
 use super::fair_queue::FairQueue;
-use crate::logical::error::ApiError;
+use crate::logical::ApiError;
 
 /// Maximum number of threads for this work. Checking a password takes 19 MiB of memory.
 const MAX_THREADS: usize = 8;

@@ -15,7 +15,7 @@ use keystead_limits::{FairPermit, FairSemaphore, client_network};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use crate::logical::{client_address, error::ApiError};
+use crate::logical::{ApiError, client_address};
 
 /// Maximum number of waiting requests, of all clients.
 const MAX_WAITING: usize = 4_096;

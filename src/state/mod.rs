@@ -1,14 +1,30 @@
 //! The encrypted state as the vault sees it: transactions, cached records, the mount table,
 //! scheduled tasks.
 
-pub mod blocking;
+mod blocking;
 mod cpu_work;
 mod fair_queue;
-pub mod mount_moves;
-pub mod mounts;
-pub mod parsed_cache;
-pub mod preparation;
-pub mod record_cache;
+mod mount_moves;
+mod mounts;
+mod parsed_cache;
+mod preparation;
+mod record_cache;
 pub mod records;
 pub mod tasks;
-pub mod transaction;
+mod transaction;
+
+pub use self::{
+    blocking::blocking_if,
+    mount_moves::MountMove,
+    mounts::{
+        DEFAULT_LEASE_TTL_S, DISABLED_RETENTION_MS, LeaseLimits, MOUNTS_PATH, MountCache, MountEntry,
+        MountTable, PLUGIN_VERSION, TRIM_SLASHES, is_reserved,
+    },
+    parsed_cache::{Parsed, ParsedCache},
+    preparation::Preparation,
+    record_cache::RecordCache,
+    transaction::{
+        ListEntry, ListingPermit, Transaction, open_any, open_response, record_key, seal_record,
+        seal_vault_record, storage_error,
+    },
+};

@@ -2,8 +2,8 @@
 
 use bincode::{Decode, Encode};
 
-use super::transaction::Transaction;
-use crate::logical::{error::ApiError, record::record};
+use super::Transaction;
+use crate::logical::{ApiError, record::record};
 
 /// Path of the list among the records of the vault.
 const MOVES_PATH: [&str; 1] = ["mount-moves"];

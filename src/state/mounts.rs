@@ -8,10 +8,10 @@ use std::{collections::BTreeMap, sync::Arc};
 use bincode::{Decode, Encode};
 use serde_json::{Map, Value, json};
 
-use super::{record_cache::RecordCache, transaction::Transaction};
+use super::{RecordCache, Transaction};
 use crate::{
     barrier::{Barrier, MountId},
-    logical::{error::ApiError, record::record, request::new_request_id},
+    logical::{ApiError, new_request_id, record::record},
     secret::random_array,
 };
 

@@ -4,10 +4,10 @@ use std::{any::Any, sync::Arc};
 
 use keystead_storage::{Cache, RecordKey, Version};
 
-use super::transaction::{Transaction, record_key};
+use super::{Transaction, record_key};
 use crate::{
     barrier::MountId,
-    logical::{error::ApiError, record::Record},
+    logical::{ApiError, record::Record},
 };
 
 /// Maximum memory for cached values.

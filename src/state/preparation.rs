@@ -9,7 +9,7 @@
 //!    the preparation was based on. If one of them has changed, the request is prepared again,
 //!    this time with locks on these records.
 //!
-//! [`Transaction::prepared`]: super::transaction::Transaction::prepared
+//! [`Transaction::prepared`]: super::Transaction::prepared
 
 use std::{any::Any, future::Future, time::Duration};
 
@@ -17,7 +17,7 @@ use keystead_storage::{RecordKey, Version};
 use tokio::time::timeout;
 
 use super::cpu_work;
-use crate::logical::error::ApiError;
+use crate::logical::ApiError;
 
 /// Maximum duration of a preparation, shorter than the timeout of a forwarded request.
 const TIMEOUT: Duration = Duration::from_secs(45);
@@ -84,7 +84,7 @@ mod tests {
         barrier::MountId,
         core::{node::Node, test_replica::leader},
         logical::record::kind,
-        state::transaction::{Transaction, seal_record},
+        state::{Transaction, seal_record},
     };
 
     #[tokio::test]

@@ -5,9 +5,11 @@ use std::sync::Arc;
 use keystead_storage::{RecordKey, Version};
 use parking_lot::Mutex;
 
-use super::transaction::{Transaction, record_key};
-use crate::barrier::{Barrier, MountId};
-use crate::logical::{error::ApiError, record::Record};
+use super::{Transaction, record_key};
+use crate::{
+    barrier::{Barrier, MountId},
+    logical::{ApiError, record::Record},
+};
 
 /// Cache of one decoded record of the vault, given by its path below [`MountId::VAULT`].
 pub struct RecordCache<T> {

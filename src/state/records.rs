@@ -6,7 +6,7 @@ use keystead_storage::{EncryptedState, RecordKey, StorageError, Version};
 
 use crate::{
     barrier::{Barrier, MountId},
-    logical::{error::ApiError, record::kind, uuid},
+    logical::{ApiError, record::kind, uuid},
     seal::{SealConfig, SealConfigError},
 };
 

@@ -12,11 +12,11 @@
 
 use bincode::{Decode, Encode};
 
-use super::transaction::Transaction;
+use super::Transaction;
 use crate::{
     barrier::MountId,
     logical::{
-        error::ApiError,
+        ApiError,
         record::{Record, kind, record},
     },
 };

@@ -20,16 +20,15 @@ use keystead_storage::{
 use metrics::Counter;
 
 use super::{
+    Preparation,
     fair_queue::{FairQueue, Permit},
-    preparation::{Preparation, Prepared},
+    preparation::Prepared,
 };
 use crate::{
     barrier::{Barrier, MountId, RecordType},
     logical::{
-        error::ApiError,
-        page::Page,
+        ApiError, Page, Response,
         record::{Record, kind},
-        response::Response,
     },
     secret::SecretBytes,
 };

@@ -8,7 +8,7 @@ use super::TokenRecord;
 use crate::{
     barrier::Barrier,
     logical::{
-        error::ApiError,
+        ApiError,
         record::{Record, kind},
     },
     secret::SecretString,

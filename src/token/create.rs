@@ -10,11 +10,11 @@ use super::{
 };
 use crate::{
     logical::{
-        error::ApiError,
+        ApiError,
         fields::{Pairs, Seconds},
     },
     secret::SecretString,
-    state::mounts::LeaseLimits,
+    state::LeaseLimits,
 };
 
 /// The fields of a request to create a token.

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use super::{AccessorTarget, TokenHash, TokenRecord, batch, cache::CachedToken, path_of, token_hash};
 use crate::{
     barrier::MountId,
-    logical::{error::ApiError, record::Record},
+    logical::{ApiError, record::Record},
     secret::SecretString,
-    state::transaction::{Transaction, record_key},
+    state::{Transaction, record_key},
     token::Unsealed,
 };
 

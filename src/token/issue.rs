@@ -10,14 +10,13 @@ use crate::{
     barrier::MountId,
     lease::{self, DueLease, Lease},
     logical::{
-        error::ApiError,
+        ApiError, Auth,
         record::{Record, kind},
-        response::Auth,
         time::short_duration,
     },
     quota::lease_count::counted_path,
     secret::{SecretBytes, SecretString},
-    state::{mounts::LeaseLimits, transaction::Transaction},
+    state::{LeaseLimits, Transaction},
     token::Unsealed,
 };
 

@@ -4,9 +4,9 @@ use super::{TokenHash, TokenRecord, issue::child_path, path_of};
 use crate::{
     barrier::MountId,
     lease,
-    logical::{error::ApiError, record::kind},
+    logical::{ApiError, record::kind},
     quota::lease_count::counted_path,
-    state::transaction::Transaction,
+    state::Transaction,
 };
 
 /// Maximum number of records or child tokens that one call deletes.

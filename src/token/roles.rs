@@ -11,10 +11,8 @@ use super::{
 };
 use crate::{
     config::IpRange,
-    logical::{
-        client_address::without_host_masks, error::ApiError, fields::Ttl, glob::glob_matches, record::record,
-    },
-    state::transaction::Transaction,
+    logical::{ApiError, client_address::without_host_masks, fields::Ttl, glob_matches, record::record},
+    state::Transaction,
 };
 
 /// Path prefix of all token roles in the API.

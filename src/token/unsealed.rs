@@ -6,7 +6,7 @@ use super::{TokenCache, TokenKey};
 use crate::{
     barrier::{Barrier, VaultId},
     quota::LeaseCounter,
-    state::parsed_cache::ParsedCache,
+    state::ParsedCache,
 };
 
 /// Keys and caches that exist only while this node is unsealed.

@@ -9,7 +9,7 @@ use keystead_limits::LogRateLimiter;
 use super::rules::{ListenerRules, client_ip};
 use crate::{
     core::Core,
-    logical::{error::ApiError, request::Request},
+    logical::{ApiError, Request},
     quota::rate_limit::{RateLimitDecision, rate_limit_error},
 };
 

@@ -8,8 +8,8 @@ use keystead_limits::FairPermit;
 
 use super::rules::ListenerRules;
 use crate::{
-    core::{Core, pipeline::context::RequestContext},
-    logical::{error::ApiError, request::Request},
+    core::{Core, pipeline::RequestContext},
+    logical::{ApiError, Request},
 };
 
 /// An HTTP API: its routes, and what the layers of a listener need to know about its requests.

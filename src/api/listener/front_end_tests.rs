@@ -13,14 +13,10 @@ use crate::{
     api::vault::tests::Server,
     config::{AllowList, IpRange, XForwardedFor},
     core::{
-        pipeline::context::RequestContext,
+        pipeline::RequestContext,
         test_replica::{ROOT, leader},
     },
-    logical::{
-        error::ApiError,
-        path::RequestPath,
-        request::{Operation, Request},
-    },
+    logical::{ApiError, Operation, Request, RequestPath},
     secret::SecretString,
 };
 

@@ -26,7 +26,7 @@ use super::{
 };
 use crate::{
     core::Core,
-    logical::{error::ApiError, request::not_enough_memory},
+    logical::{ApiError, not_enough_memory},
     quota::rate_limit::RateLimitDecision,
 };
 

@@ -21,14 +21,10 @@ use super::{
 use crate::{
     core::{
         Core,
-        pipeline::{body_limit::has_many_values, context::RequestContext},
+        pipeline::{RequestContext, body_limit::has_many_values},
         sys::cluster::snapshots::is_upload,
     },
-    logical::{
-        error::ApiError,
-        json,
-        request::{Request, not_enough_memory},
-    },
+    logical::{ApiError, Request, json, not_enough_memory},
 };
 
 /// Maximum memory for the bodies and parsed fields of all requests in flight.

@@ -10,8 +10,8 @@ use crate::{
         AllowList, DEFAULT_MAX_REQUEST_DURATION, DEFAULT_MAX_REQUEST_SIZE_BYTES, HttpTimeouts,
         KeyHolderRestrictions, ListenerMetrics, ProxyProtocol, StatusHeaders, XForwardedFor,
     },
-    core::pipeline::context::RequestContext,
-    logical::{error::ApiError, request::Request},
+    core::pipeline::RequestContext,
+    logical::{ApiError, Request},
 };
 
 /// Maximum number of connections of a listener. The limit for open files can reduce it.

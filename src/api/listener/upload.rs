@@ -20,9 +20,9 @@ use crate::{
     backup,
     core::{
         Core,
-        pipeline::context::{RequestContext, Upload},
+        pipeline::{RequestContext, Upload},
     },
-    logical::{error::ApiError, request::Request},
+    logical::{ApiError, Request},
 };
 
 /// Maximum number of bytes to read of a refused body.

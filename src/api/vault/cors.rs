@@ -6,7 +6,7 @@ use http::{HeaderMap, HeaderValue, Method, StatusCode, header, request::Parts};
 use super::{envelope::render, status};
 use crate::{
     core::Core,
-    logical::{error::ApiError, request::new_request_id, response::Response},
+    logical::{ApiError, Response, new_request_id},
 };
 
 /// The HTTP methods that web pages may use.
@@ -63,7 +63,7 @@ pub(super) fn check_origin(
 }
 
 fn error_response(
-    result: Result<crate::logical::response::ResponseBody, ApiError>,
+    result: Result<crate::logical::ResponseBody, ApiError>,
     status: StatusCode,
 ) -> http::Response<Body> {
     debug_assert_eq!(status::status(&result), status);

@@ -9,12 +9,7 @@ use serde::{
 };
 
 use super::status::errors;
-use crate::logical::{
-    error::ApiError,
-    go_json,
-    response::{KvVersion, Logical, Response, ResponseBody},
-    uuid,
-};
+use crate::logical::{ApiError, KvVersion, Logical, Response, ResponseBody, go_json, uuid};
 
 /// The body and the content type of an HTTP response.
 pub struct Rendered {
@@ -110,7 +105,7 @@ impl Serialize for Envelope<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::logical::response::text_to_map;
+    use crate::logical::text_to_map;
 
     fn body(result: Result<ResponseBody, ApiError>) -> String {
         let rendered = render(Response { id: RequestId([0x4a; 16]), result });

@@ -26,12 +26,8 @@ use self::{
 use super::listener::{FrontEnd, ListenerRules, VaultRequest, stream, zeroizing_bytes};
 use crate::{
     core::Core,
-    logical::{
-        error::ApiError,
-        request::{Operation, Request, parse_body},
-        response::{Response, ResponseBody},
-    },
-    state::blocking::blocking_if,
+    logical::{ApiError, Operation, Request, Response, ResponseBody, parse_body},
+    state::blocking_if,
 };
 
 /// Longer bodies are parsed outside of the asynchronous runtime.

@@ -6,14 +6,11 @@ use serde_json::{Map, Value};
 use crate::{
     api::listener::{ListenerRules, VaultRequest},
     core::{
-        pipeline::{canonical, context::RequestContext},
+        pipeline::{RequestContext, canonical},
         sys::cluster::snapshots::is_upload,
     },
     logical::{
-        error::ApiError,
-        fields::parse_bool,
-        path::{RequestPath, RequestPathError},
-        request::{Operation, Request, parse_query},
+        ApiError, Operation, Request, RequestPath, RequestPathError, fields::parse_bool, parse_query,
         time::parse_duration_s,
     },
     secret::SecretString,

@@ -2,10 +2,7 @@
 
 use http::StatusCode;
 
-use crate::logical::{
-    error::ApiError,
-    response::{HealthState, ResponseBody},
-};
+use crate::logical::{ApiError, HealthState, ResponseBody};
 
 /// Returns the HTTP status code for the result of a request.
 pub fn status(result: &Result<ResponseBody, ApiError>) -> StatusCode {

@@ -7,16 +7,12 @@ use serde_json::{Map, Value};
 
 use crate::{
     auth::userpass::canonical_username,
-    framework::{
-        EngineRequest, MountView, list_response, lockout,
-        token_params::{TokenFields, TokenParams, check_cidrs},
-    },
+    framework::{EngineRequest, MountView, TokenFields, TokenParams, check_cidrs, list_response, lockout},
     logical::{
-        error::ApiError,
+        ApiError, ResponseBody,
         fields::{self, AnyFields, NoFields, Ttl},
+        new_request_id,
         record::record,
-        request::new_request_id,
-        response::ResponseBody,
         uuid,
     },
 };

@@ -15,14 +15,13 @@ use serde_json::{Map, Value, json};
 use super::role::{Role, role_in_path};
 use crate::{
     config::IpRange,
-    framework::{EngineRequest, MountView, list_response, token_params::check_cidrs},
+    framework::{EngineRequest, MountView, check_cidrs, list_response},
     logical::{
+        ApiError, ResponseBody,
         client_address::matches_cidrs,
-        error::ApiError,
         fields::{self, NoFields, Ttl, Unparsed},
         json,
         record::record,
-        response::ResponseBody,
         time::{ZERO_TIME, rfc3339},
         uuid,
     },

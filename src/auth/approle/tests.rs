@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use crate::{
     core::test_replica::{TestNode, cluster, leader, logical, request},
-    logical::{error::ApiError, request::Operation, response::ResponseBody},
+    logical::{ApiError, Operation, ResponseBody},
     secret::SecretString,
 };
 

@@ -29,14 +29,14 @@ use crate::{
         reads, route, writes,
     },
     logical::{
+        ApiError,
+        Operation::{Delete, List, Read, Update},
+        ResponseBody,
         client_address::matches_cidrs,
-        error::ApiError,
         fields::NoFields,
         record::record,
-        request::Operation::{Delete, List, Read, Update},
-        response::ResponseBody,
     },
-    state::parsed_cache::Parsed,
+    state::Parsed,
     token::TokenRecord,
 };
 

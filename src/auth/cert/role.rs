@@ -12,16 +12,12 @@ use x509_parser::{
 };
 
 use crate::{
-    framework::{
-        EngineRequest, MountView, list_response,
-        token_params::{TokenFields, TokenParams},
-    },
+    framework::{EngineRequest, MountView, TokenFields, TokenParams, list_response},
     logical::{
-        error::ApiError,
+        ApiError, ResponseBody,
         fields::{NoFields, Ttl},
-        glob::glob_matches,
+        glob_matches,
         record::record,
-        response::ResponseBody,
     },
 };
 

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use crate::{
     core::test_replica::{TestNode, cluster, leader, logical, request},
-    logical::{error::ApiError, request::Operation},
+    logical::{ApiError, Operation},
     secret::SecretString,
 };
 

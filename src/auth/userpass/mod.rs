@@ -14,22 +14,21 @@ use serde_json::Map;
 
 use crate::{
     framework::{
-        Access, AuthMethod, Description, Engine, EngineRequest, MountView, list_response,
+        Access, AuthMethod, Description, Engine, EngineRequest, MountView, TokenFields, TokenParams,
+        list_response,
         lockout::{self, FailedLogins},
-        login_response, reads, route,
-        token_params::{TokenFields, TokenParams},
-        writes,
+        login_response, reads, route, writes,
     },
     logical::{
+        ApiError,
+        Operation::{Delete, List, Read, Update},
+        ResponseBody,
         client_address::matches_cidrs,
-        error::ApiError,
         fields::NoFields,
         record::record,
-        request::Operation::{Delete, List, Read, Update},
-        response::ResponseBody,
     },
     secret::SecretString,
-    state::preparation::Preparation,
+    state::Preparation,
     token::TokenRecord,
 };
 

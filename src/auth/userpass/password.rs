@@ -6,7 +6,7 @@ use argon2::{
 };
 
 use crate::{
-    logical::error::ApiError,
+    logical::ApiError,
     secret::{SecretString, random_array},
 };
 

@@ -6,10 +6,10 @@ use std::{
 use serde_json::{Value, json};
 
 use super::password;
-use crate::secret::SecretString;
 use crate::{
     core::test_replica::{TestNode, cluster, leader, logical, request},
-    logical::{error::ApiError, request::Operation},
+    logical::{ApiError, Operation},
+    secret::SecretString,
 };
 
 async fn login(node: &TestNode, name: &str, password: &str) -> Result<Value, ApiError> {

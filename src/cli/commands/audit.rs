@@ -6,11 +6,11 @@ use std::time::{Duration, Instant};
 use serde_json::{Map, Value, json};
 
 use super::logical::trim_path;
-use crate::audit::chain::{ChainHead, Fault, StoredDevice, Verifier, VerifyReport};
-use crate::cli::flags::{Flag, Kind};
-use crate::cli::output::{self, Document, Format};
-use crate::cli::{Command, Invocation, Outcome, data};
-use crate::logical::time::parse_rfc3339;
+use crate::{
+    audit::chain::{ChainHead, Fault, StoredDevice, Verifier, VerifyReport},
+    cli::{Command, Document, Flag, Format, Invocation, Kind, Outcome, data, output},
+    logical::time::parse_rfc3339,
+};
 
 /// Definitions of `audit` and its subcommands.
 pub const COMMANDS: &[Command] = &[

@@ -2,11 +2,11 @@
 
 use serde_json::{Map, Value, json};
 
-use super::logical::trim_path;
-use super::secrets::{list, options, remount, restore};
-use crate::cli::duration::GoDuration;
-use crate::cli::flags::{Flag, Kind};
-use crate::cli::{Command, Invocation, Outcome};
+use super::{
+    logical::trim_path,
+    secrets::{list, options, remount, restore},
+};
+use crate::cli::{Command, Flag, Invocation, Kind, Outcome, duration::GoDuration};
 
 const TOKEN_TYPE: Flag = Flag::new("token-type", Kind::Text, "Type of the tokens that the method issues.");
 

@@ -3,8 +3,7 @@
 use serde_json::json;
 
 use super::logical::trim_path;
-use crate::cli::flags::{Flag, Kind};
-use crate::cli::{Command, Invocation, Outcome};
+use crate::cli::{Command, Flag, Invocation, Kind, Outcome};
 
 /// Definitions of `lease` and its subcommands.
 pub const COMMANDS: &[Command] = &[

@@ -2,11 +2,9 @@
 
 use serde_json::Value;
 
-use crate::cli::flags::{Flag, Kind};
-use crate::cli::output::{self, Document, Format};
-use crate::cli::secret::Secret;
-use crate::cli::session::Session;
-use crate::cli::{Command, FIELD, Invocation, Outcome, data};
+use crate::cli::{
+    Command, Document, FIELD, Flag, Format, Invocation, Kind, Outcome, Secret, Session, data, output,
+};
 
 /// Definitions of `read`, `write`, `patch`, `list` and `delete`.
 pub const COMMANDS: &[Command] = &[

@@ -4,15 +4,13 @@ use serde_json::{Map, Value, json};
 use zeroize::Zeroizing;
 
 use super::logical::{print_or_field, trim_path};
-use crate::cli::flags::{Flag, Kind};
-use crate::cli::output::{self, Format};
-use crate::cli::request_error::RequestError;
-use crate::cli::secret::Secret;
-use crate::cli::session::Session;
-use crate::cli::token_helper::TokenHelper;
-use crate::cli::ui::wrap;
-use crate::cli::{Command, FIELD, Invocation, Outcome, data};
-use crate::client::Token;
+use crate::{
+    cli::{
+        Command, FIELD, Flag, Format, Invocation, Kind, Outcome, RequestError, Secret, Session, data, output,
+        token_helper::TokenHelper, ui::wrap,
+    },
+    client::Token,
+};
 
 /// Definition of the `login` command.
 pub const COMMANDS: &[Command] = &[Command {

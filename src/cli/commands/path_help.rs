@@ -2,8 +2,7 @@
 
 use serde_json::Value;
 
-use crate::cli::output::{self, Format};
-use crate::cli::{Command, Invocation, Outcome};
+use crate::cli::{Command, Format, Invocation, Outcome, output};
 
 use super::logical::trim_path;
 

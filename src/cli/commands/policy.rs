@@ -6,11 +6,7 @@ use serde_json::{Map, Value, json};
 
 use super::logical::trim_path;
 use crate::{
-    cli::{
-        Command, Invocation, Outcome, data,
-        flags::{Flag, Kind},
-        output::{self, Document, Format},
-    },
+    cli::{Command, Document, Flag, Format, Invocation, Kind, Outcome, data, output},
     core::{PolicyCheck, canonical_request_path, check_policies, registry},
     policy::{Acl, Capability, Policy},
 };

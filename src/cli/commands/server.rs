@@ -2,12 +2,11 @@
 
 use std::path::PathBuf;
 
-use crate::cli::environment::Environment;
-use crate::cli::flags::{Flag, Kind};
-use crate::cli::token_helper::TokenHelper;
-use crate::cli::{Command, Invocation, Outcome};
-use crate::client::Token;
-use crate::server::ServerArgs;
+use crate::{
+    cli::{Command, Flag, Invocation, Kind, Outcome, environment::Environment, token_helper::TokenHelper},
+    client::Token,
+    server::ServerArgs,
+};
 
 /// Definition of the `server` command.
 pub const COMMANDS: &[Command] = &[Command {
@@ -101,8 +100,7 @@ fn store_token(token: &Token) -> Result<(), String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::ui::Ui;
-    use crate::cli::{Program, invocation};
+    use crate::cli::{Program, Ui, invocation};
 
     fn parsed(environment: &Environment, args: &[&str]) -> Result<ServerArgs, String> {
         let args = args.iter().map(|arg| arg.to_string()).collect();

@@ -2,10 +2,7 @@
 
 use serde_json::{Map, Value};
 
-use crate::cli::output::{self, Document, Format};
-use crate::cli::request_error::RequestError;
-use crate::cli::session::Session;
-use crate::cli::{Command, Invocation, Outcome};
+use crate::cli::{Command, Document, Format, Invocation, Outcome, RequestError, Session, output};
 
 /// Definition of the `status` command.
 pub const COMMANDS: &[Command] = &[Command {

@@ -3,10 +3,7 @@
 use serde_json::{Map, Value, json};
 
 use super::logical::{print_or_field, trim_path};
-use crate::cli::duration::GoDuration;
-use crate::cli::flags::{Flag, Kind};
-use crate::cli::output::{self, Format};
-use crate::cli::{Command, FIELD, Invocation, Outcome};
+use crate::cli::{Command, FIELD, Flag, Format, Invocation, Kind, Outcome, duration::GoDuration, output};
 
 const ACCESSOR: Flag = Flag::new("accessor", Kind::Bool, "The argument is an accessor instead of a token.");
 

@@ -4,8 +4,10 @@ use serde_json::{Value, json};
 use zeroize::Zeroizing;
 
 use super::logical::{print_list, print_or_field};
-use crate::cli::{Command, FIELD, Invocation, Outcome};
-use crate::client::Token;
+use crate::{
+    cli::{Command, FIELD, Invocation, Outcome},
+    client::Token,
+};
 
 /// Definition of the `unwrap` command.
 pub const COMMANDS: &[Command] = &[Command {

@@ -1,7 +1,9 @@
 //! `version`, also as `-v`, `-version`, `--version`.
 
-use crate::cli::{Command, Invocation, Outcome, Program};
-use crate::core::{API_VERSION, BUILD_DATE};
+use crate::{
+    cli::{Command, Invocation, Outcome, Program},
+    core::{API_VERSION, BUILD_DATE},
+};
 
 /// Definition of the `version` command.
 pub const COMMANDS: &[Command] = &[Command {

@@ -2,8 +2,7 @@
 
 use serde_json::{Map, Value};
 
-use crate::cli::output::{self, Format};
-use crate::cli::{Command, Invocation, Outcome};
+use crate::cli::{Command, Format, Invocation, Outcome, output};
 
 /// Definition of the `version-history` command.
 pub const COMMANDS: &[Command] = &[Command {

@@ -13,7 +13,7 @@ use serde_json::{Map, Value};
 pub use table::{detailed_list, key_value_rows, map_table, narrow_table, section, table, title};
 pub use value::{format_go, format_go_list, looks_like_duration, short_duration};
 
-use super::ui::Ui;
+use super::Ui;
 
 /// Output format of a command, the value of `-format`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -13,11 +13,8 @@ use crate::{
     barrier::MountId,
     core::{Core, registry},
     framework::MountView,
-    logical::error::ApiError,
-    state::{
-        mounts::{MountEntry, MountTable},
-        transaction::{Transaction, storage_error},
-    },
+    logical::ApiError,
+    state::{MountEntry, MountTable, Transaction, storage_error},
     token::Unsealed,
 };
 

@@ -17,13 +17,9 @@ pub(super) use self::tasks::RunningTasks;
 use super::Core;
 use crate::{
     lease::LeaseCleanup,
-    logical::{
-        error::ApiError,
-        request::new_request_id,
-        response::{Response, ResponseBody},
-    },
+    logical::{ApiError, Response, ResponseBody, new_request_id},
     quota::Recount,
-    state::{blocking::blocking_if, transaction::Transaction},
+    state::{Transaction, blocking_if},
 };
 
 /// The result of a step of background work: whether there may be more to do.

@@ -13,11 +13,8 @@ use super::Progress;
 use crate::{
     barrier::{Barrier, MountId, value_key_term},
     core::Core,
-    logical::{error::ApiError, record::record},
-    state::{
-        mounts::{MountEntry, MountTable},
-        transaction::{Transaction, open_any, seal_vault_record, storage_error},
-    },
+    logical::{ApiError, record::record},
+    state::{MountEntry, MountTable, Transaction, open_any, seal_vault_record, storage_error},
 };
 
 /// Storage path of the record that holds the barrier key term with which all records are encrypted.

@@ -15,10 +15,10 @@ use crate::{
     barrier::MountId,
     core::{Core, registry},
     framework::MountView,
-    logical::error::ApiError,
+    logical::ApiError,
     state::{
+        Transaction,
         tasks::{self, Task, TaskId},
-        transaction::Transaction,
     },
 };
 

@@ -2,7 +2,7 @@
 
 use metrics::gauge;
 
-use crate::{barrier::MountId, core::Core, state::transaction::Transaction};
+use crate::{barrier::MountId, core::Core, state::Transaction};
 
 impl Core {
     /// Updates the metrics about the number of tokens, leases and mounts.

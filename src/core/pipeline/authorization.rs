@@ -5,25 +5,18 @@
 
 use std::sync::Arc;
 
-use super::{
-    context::RequestContext,
-    engine_requests::engine_access,
-    route::{Access, Route},
-};
+use super::{Access, RequestContext, Route, engine_requests::engine_access};
 use crate::{
     core::{Core, sys::access::wrapping},
-    logical::{
-        error::ApiError,
-        request::{Operation, Request},
-    },
+    logical::{ApiError, Operation, Request},
     policy::AclRequest,
-    state::transaction::Transaction,
+    state::Transaction,
     token::{self, TokenRecord, TokenType, Unsealed},
 };
 
 /// A request before its checks, with the vault and the keys that they need.
 ///
-/// After the checks it becomes a [`Call`](super::route::Call) of its handler.
+/// After the checks it becomes a [`Call`](super::Call) of its handler.
 #[derive(Clone, Copy)]
 pub struct UncheckedCall<'a> {
     /// The vault of this node.

@@ -1,15 +1,10 @@
 //! Limits the bodies of requests without a valid token, so that they cost little memory.
 
-use super::{
-    authorization::{Caller, UncheckedCall},
-    context::RequestContext,
-    route::{Access, Route},
-    routes,
-};
+use super::{Access, Caller, RequestContext, Route, UncheckedCall, routes};
 use crate::{
     core::Core,
-    logical::{error::ApiError, request::Request},
-    state::transaction::Transaction,
+    logical::{ApiError, Request},
+    state::Transaction,
 };
 
 /// Maximum length of a body without a valid token. A login has a few kilobytes at most.

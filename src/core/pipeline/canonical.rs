@@ -14,12 +14,8 @@ use std::borrow::Cow;
 use crate::{
     auth::userpass::canonical_username,
     core::{Core, registry},
-    logical::{
-        error::ApiError,
-        path::RequestPath,
-        request::{Operation, Request},
-    },
-    state::{mounts::MountTable, transaction::Transaction},
+    logical::{ApiError, Operation, Request, RequestPath},
+    state::{MountTable, Transaction},
     token::Unsealed,
 };
 

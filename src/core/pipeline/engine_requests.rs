@@ -1,8 +1,7 @@
 //! Requests for secrets engines and auth methods.
 
 use super::{
-    authorization::Caller,
-    route::{Access, Call, Route},
+    Access, Call, Caller, Route,
     routes::{self, ENGINE_ROUTES},
 };
 use crate::{
@@ -11,14 +10,8 @@ use crate::{
         sys::{access::wrapping, catalog},
     },
     framework::{EngineRequest, EngineRoute, MountView},
-    logical::{
-        error::ApiError,
-        fields::AnyFields,
-        path::RequestPath,
-        request::{Operation, Request},
-        response::ResponseBody,
-    },
-    state::{mounts::MountTable, transaction::Transaction},
+    logical::{ApiError, Operation, Request, RequestPath, ResponseBody, fields::AnyFields},
+    state::{MountTable, Transaction},
     token::{self, Unsealed},
 };
 

@@ -9,14 +9,12 @@ use bytes::Bytes;
 use keystead_raft::{FEATURE_LEVEL, ForwardError};
 use tokio::time::Instant;
 
-use super::{context::RequestContext, route::Route, single_flight::LeaderOutcome, wait_for_leader};
+use super::{RequestContext, Route, single_flight::LeaderOutcome, wait_for_leader};
 use crate::{
     core::Core,
     logical::{
-        error::ApiError,
+        ApiError, Request, Response, ResponseBody,
         record::{Record, record},
-        request::Request,
-        response::{Response, ResponseBody},
     },
     secret::SecretBytes,
 };

@@ -7,7 +7,7 @@ use serde_json::{Map, Value, json};
 
 use crate::{
     barrier::MountId,
-    logical::{request::Request, time::rfc3339},
+    logical::{Request, time::rfc3339},
 };
 
 /// Maximum number of requests in the list. Further requests are not listed.
@@ -127,7 +127,7 @@ fn method(operation: &str) -> &'static str {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::logical::{path::RequestPath, request::Operation};
+    use crate::logical::{Operation, RequestPath};
 
     #[tokio::test]
     async fn waiting_requests_are_listed() {

@@ -9,23 +9,14 @@ use std::sync::Arc;
 use keystead_raft::{Consensus, ProposeError, ProposeOutcome};
 
 use super::{
-    MAX_RERUNS,
-    authorization::{UncheckedCall, UseLimit},
-    context::RequestContext,
-    route::{Action, NodeCall, NodeFn, Route, TxnFn},
+    Action, MAX_RERUNS, NodeCall, RequestContext, Route, UncheckedCall, UseLimit,
+    route::{NodeFn, TxnFn},
     single_flight::LeaderOutcome,
 };
 use crate::{
     core::Core,
-    logical::{
-        error::ApiError,
-        request::{Operation, Request},
-        response::{Response, ResponseBody},
-    },
-    state::{
-        blocking::blocking_if,
-        transaction::{ListingPermit, Transaction, open_response},
-    },
+    logical::{ApiError, Operation, Request, Response, ResponseBody},
+    state::{ListingPermit, Transaction, blocking_if, open_response},
     token::Unsealed,
 };
 
@@ -287,7 +278,7 @@ mod tests {
         barrier::MountId,
         core::test_replica::{leader, request},
         secret::SecretString,
-        state::transaction::record_key,
+        state::record_key,
     };
 
     #[tokio::test]

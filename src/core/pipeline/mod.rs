@@ -4,20 +4,20 @@
 //! case the steps are: authenticate, authorize, audit the request, run it, audit the response. The
 //! types in [`authorization`] prove that no step was left out.
 //!
-//! Reading order: [`route`] and [`routes`] (the table of endpoints), this file, [`authorization`].
+//! Reading order: [`mod@route`] and [`routes`] (the table of endpoints), this file, [`authorization`].
 //! Then `forward`, `leader` and `record_locks`, for requests that run on the leader.
 
-pub(crate) mod authorization;
+mod authorization;
 pub(crate) mod body_limit;
 pub(crate) mod canonical;
-pub(crate) mod context;
+mod context;
 pub(super) mod engine_requests;
 mod forward;
 pub(super) mod in_flight;
 mod leader;
 pub(super) mod record_locks;
 pub(super) mod request_metrics;
-pub mod route;
+mod route;
 pub mod routes;
 pub(super) mod single_flight;
 mod token_check;
@@ -29,11 +29,19 @@ use std::{
 
 use keystead_raft::{BoxFuture, Consensus, ReadError};
 
+pub use self::route::{Access, Action, Route, RunsOn};
+pub(crate) use self::{
+    authorization::Caller,
+    context::{RequestContext, Upload},
+};
+pub(super) use self::{
+    authorization::{Audited, UncheckedCall, UseLimit},
+    context::MAX_UPLOADS,
+    route::{Call, HandlerFuture, NodeCall, effect, local, on_node, reads, reads_on_leader, route, writes},
+};
 use self::{
-    authorization::{Audited, Caller, UncheckedCall, UseLimit},
-    context::RequestContext,
     in_flight::InFlightRequest,
-    route::{Access, Action, Call, NodeCall, NodeFn, Route, TxnFn},
+    route::{NodeFn, TxnFn},
 };
 use super::{
     Core,
@@ -44,16 +52,8 @@ use super::{
     },
 };
 use crate::{
-    logical::{
-        error::ApiError,
-        path::RequestPath,
-        request::{Operation, Request},
-        response::{Response, ResponseBody},
-    },
-    state::{
-        blocking::blocking_if,
-        transaction::{ListingPermit, Transaction},
-    },
+    logical::{ApiError, Operation, Request, RequestPath, Response, ResponseBody},
+    state::{ListingPermit, Transaction, blocking_if},
     token::Unsealed,
 };
 

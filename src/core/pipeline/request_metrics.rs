@@ -8,8 +8,8 @@ use parking_lot::RwLock;
 
 use crate::{
     core::{Core, registry::is_login},
-    logical::request::Operation,
-    state::mounts::MountEntry,
+    logical::Operation,
+    state::MountEntry,
 };
 
 /// All operations, in the order of their counters.

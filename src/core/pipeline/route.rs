@@ -14,18 +14,13 @@ use std::sync::Arc;
 
 use keystead_raft::BoxFuture;
 
-use super::{authorization::Audited, context::RequestContext};
+use super::{Audited, RequestContext};
 pub use crate::framework::{Access, route::route};
 use crate::{
     core::Core,
     framework::{self, route::Handler},
-    logical::{
-        error::ApiError,
-        fields::RequestFields,
-        request::{Operation, Request},
-        response::ResponseBody,
-    },
-    state::transaction::Transaction,
+    logical::{ApiError, Operation, Request, ResponseBody, fields::RequestFields},
+    state::Transaction,
     token::Unsealed,
 };
 

@@ -9,10 +9,7 @@
 
 use std::{collections::HashMap, sync::LazyLock};
 
-use super::{
-    engine_requests,
-    route::{Access, Action, Call, NodeCall, Route, local, reads, route, writes},
-};
+use super::{Access, Action, Call, NodeCall, Route, engine_requests, local, reads, route, writes};
 use crate::{
     core::sys::{
         access::{allow_list, auditing, capabilities, cors, leases, policies, quotas, tokens, wrapping},
@@ -24,16 +21,12 @@ use crate::{
     },
     framework,
     logical::{
-        error::ApiError,
+        ApiError,
+        Operation::{self, Delete, Help, List, Patch, Read, Update},
+        Request, RequestPath, ResponseBody,
         fields::NoFields,
-        path::RequestPath,
-        request::{
-            Operation::{self, Delete, Help, List, Patch, Read, Update},
-            Request,
-        },
-        response::ResponseBody,
     },
-    state::transaction::Transaction,
+    state::Transaction,
 };
 
 /// The rows of all modules that have endpoints.
@@ -176,7 +169,8 @@ fn unknown_path(call: &Call<'_>, _: NoFields, _: &mut Transaction) -> Result<Res
 
 #[cfg(test)]
 mod tests {
-    use super::{super::route::RunsOn, *};
+    use super::*;
+    use crate::core::pipeline::RunsOn;
 
     /// The path of the route that a request finds, and where it runs.
     fn found(path: &str, operation: Operation) -> (&'static str, RunsOn) {

@@ -11,7 +11,7 @@ use keystead_storage::RequestId;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use crate::logical::{error::ApiError, response::ResponseBody};
+use crate::logical::{ApiError, ResponseBody};
 
 /// The outcome of a request that was sent to the leader.
 #[derive(Debug, Clone)]

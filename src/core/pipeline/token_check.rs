@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use crate::{
     core::Core,
-    logical::error::ApiError,
+    logical::ApiError,
     secret::SecretString,
-    state::transaction::Transaction,
+    state::Transaction,
     token::{MAX_ANCESTORS, TokenRecord, TokenType, Unsealed, find_by_hash, find_by_token},
 };
 

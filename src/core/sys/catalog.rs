@@ -6,22 +6,19 @@ use serde_json::{Map, Value, json};
 
 use crate::{
     core::{
-        pipeline::route::{Access, Call, NodeCall, Route, on_node, reads, route},
+        pipeline::{Access, Call, NodeCall, Route, on_node, reads, route},
         registry::plugins,
     },
     logical::{
-        error::ApiError,
+        ApiError,
+        Operation::{self, Delete, List, Read, Update},
+        Request, ResponseBody,
         fields::NoFields,
-        path::segments,
-        request::{
-            Operation::{self, Delete, List, Read, Update},
-            Request,
-        },
-        response::ResponseBody,
+        segments,
         time::rfc3339,
         uuid,
     },
-    state::{mounts::PLUGIN_VERSION, transaction::Transaction},
+    state::{PLUGIN_VERSION, Transaction},
 };
 
 /// The endpoints of the plugin catalog and of client counters.

@@ -8,16 +8,16 @@ use crate::{
     core::{
         API_VERSION, Core,
         node::{HealthFacts, Warning},
-        pipeline::route::{Access, NodeCall, Route, local, route},
+        pipeline::{Access, NodeCall, Route, local, route},
     },
     logical::{
-        error::ApiError,
+        ApiError, HealthState,
+        Operation::Read,
+        Request, ResponseBody,
         fields::{NoFields, integer, parse_bool},
         go_json,
-        request::{Operation::Read, Request},
-        response::{HealthState, ResponseBody},
     },
-    state::transaction::Transaction,
+    state::Transaction,
 };
 
 /// The endpoints about the health of a node.

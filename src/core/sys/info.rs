@@ -12,21 +12,20 @@ use crate::{
     core::{
         BUILD_DATE, Core, VERSION,
         pipeline::{
-            route::{Access, Call, HandlerFuture, NodeCall, Route, on_node, reads, reads_on_leader, route},
-            routes,
+            Access, Call, HandlerFuture, NodeCall, Route, on_node, reads, reads_on_leader, route, routes,
         },
         registry,
     },
     framework::{self, openapi::Document},
     logical::{
-        error::ApiError,
+        ApiError,
+        Operation::{Delete, List, Read, Update},
+        ResponseBody,
         fields::NoFields,
         go_json,
-        request::Operation::{Delete, List, Read, Update},
-        response::ResponseBody,
         time::rfc3339,
     },
-    state::transaction::Transaction,
+    state::Transaction,
 };
 
 /// The path of the endpoint with the metrics of this node.
@@ -277,7 +276,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
-    use crate::logical::request::Operation;
+    use crate::logical::Operation;
 
     #[test]
     fn every_operation_of_the_table_is_described_once() {

@@ -11,10 +11,10 @@ use crate::{
     core::registry,
     framework::lockout::LockoutFields,
     logical::{
-        error::ApiError,
+        ApiError,
         fields::{Nullable, Pairs, Seconds, Ttl, parse_value},
     },
-    state::mounts::{LeaseLimits, MountEntry, MountTable, PLUGIN_VERSION, TRIM_SLASHES, is_reserved},
+    state::{LeaseLimits, MountEntry, MountTable, PLUGIN_VERSION, TRIM_SLASHES, is_reserved},
 };
 
 /// The fields of a new mount. A tune reads `description` and `options`, too.
@@ -354,7 +354,7 @@ fn set_lists_and_visibility(mount: &mut MountEntry, fields: &TuneFields) -> Resu
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::logical::{fields::parse, response::text_to_map};
+    use crate::logical::{fields::parse, text_to_map};
 
     fn mount(path: &str, body: &str) -> Result<MountEntry, ApiError> {
         new_mount(path, &parse(&text_to_map(body).unwrap())?)

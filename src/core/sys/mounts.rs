@@ -12,10 +12,7 @@ use crate::{
     config::LockoutConfig,
     core::{
         Core,
-        pipeline::{
-            authorization::{Audited, Caller},
-            route::{Access, Call, Route, reads, route, writes},
-        },
+        pipeline::{Access, Audited, Call, Caller, Route, reads, route, writes},
         registry,
     },
     framework::{
@@ -24,20 +21,16 @@ use crate::{
     },
     lease::{restore_method, revoke_below, revoke_method},
     logical::{
-        error::ApiError,
+        ApiError,
+        Operation::{Delete, Read, Update},
+        ResponseBody,
         fields::NoFields,
-        request::Operation::{Delete, Read, Update},
-        response::ResponseBody,
         time::rfc3339,
         uuid,
     },
     policy::Acl,
     quota::{lease_count::request_recount, rename_mount_in_quotas},
-    state::{
-        mount_moves::MountMove,
-        mounts::{DISABLED_RETENTION_MS, MountEntry, MountTable},
-        transaction::Transaction,
-    },
+    state::{DISABLED_RETENTION_MS, MountEntry, MountMove, MountTable, Transaction},
     token::Unsealed,
 };
 
@@ -324,7 +317,7 @@ fn remount(_: &Call<'_>, fields: RemountFields, txn: &mut Transaction) -> Result
             return Err(ApiError::invalid(format!("no {name} provided: both from and to must be given")));
         }
         // The same rules as for the path in a URL.
-        crate::logical::path::RequestPath::from_decoded(format!("{text}/"))
+        crate::logical::RequestPath::from_decoded(format!("{text}/"))
             .map(|path| path.as_str().to_owned())
             .map_err(|error| ApiError::invalid(format!("'{name}': {error}")))
     };

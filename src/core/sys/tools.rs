@@ -8,8 +8,8 @@ use sha2::Digest;
 use zeroize::Zeroizing;
 
 use crate::{
-    core::pipeline::route::{Access, Route, reads, route},
-    logical::{error::ApiError, request::Operation::Update, response::ResponseBody},
+    core::pipeline::{Access, Route, reads, route},
+    logical::{ApiError, Operation::Update, ResponseBody},
     secret::{SecretString, fill_random},
 };
 
@@ -134,7 +134,7 @@ fn one(name: &str, text: String) -> ResponseBody {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::logical::{fields::parse, response::text_to_map};
+    use crate::logical::{fields::parse, text_to_map};
 
     fn field(answer: Result<ResponseBody, ApiError>, name: &str) -> String {
         match answer {

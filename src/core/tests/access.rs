@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use super::token::{Client, auth, make, names, root, sweep};
 use crate::{
     core::test_replica::{TestNode, cluster, leader, logical},
-    logical::{error::ApiError, request::Operation, response::ResponseBody},
+    logical::{ApiError, Operation, ResponseBody},
 };
 
 async fn policy(node: &TestNode, name: &str, text: &str) {

@@ -6,12 +6,12 @@ use serde_json::{Value, json};
 use super::token::{Client, auth, make, root};
 use crate::{
     core::{
-        pipeline::{route::Access, routes},
+        pipeline::{Access, routes},
         test_replica::leader,
     },
     logical::{
-        error::ApiError,
-        request::Operation::{Delete, List, Read, Update},
+        ApiError,
+        Operation::{Delete, List, Read, Update},
     },
 };
 

@@ -8,18 +8,18 @@ use super::token::{Client, make, root};
 use crate::{
     core::{
         node::Node,
-        pipeline::context::RequestContext,
+        pipeline::RequestContext,
         test_replica::{TestNode, cluster, logical, request},
     },
     framework::{Access, Description, Engine, EngineRequest, MountView, reads, route},
     logical::{
-        error::ApiError,
+        ApiError,
+        Operation::{self, Read, Update},
+        ResponseBody,
         fields::NoFields,
         record::kind,
-        request::Operation::{self, Read, Update},
-        response::ResponseBody,
     },
-    state::transaction::Transaction,
+    state::Transaction,
 };
 
 /// An engine whose reads create the key that they use, as `encrypt` does in Vault.

@@ -8,12 +8,13 @@ use serde_json::{Map, Value};
 
 use crate::{
     barrier::{Barrier, Keyring, VaultId},
-    logical::record::Record,
     logical::{
+        MAX_PATH_BYTES, MAX_PATH_SEGMENTS, MAX_SEGMENT_BYTES, Operation, Request, RequestPath, Response,
+        ResponseBody,
         json::{self, JsonError},
-        path::{MAX_PATH_BYTES, MAX_PATH_SEGMENTS, MAX_SEGMENT_BYTES, RequestPath},
-        request::{Operation, Request, parse_body, parse_query},
-        response::{Response, ResponseBody, map_to_text, text_to_map},
+        map_to_text, parse_body, parse_query,
+        record::Record,
+        text_to_map,
     },
     policy::{Acl, AclRequest, Policy},
     secret::SecretString,

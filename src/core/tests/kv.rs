@@ -9,8 +9,8 @@ use crate::{
         Progress,
         test_replica::{TestNode, leader, logical, request},
     },
-    logical::{error::ApiError, request::Operation, response::ResponseBody},
-    state::transaction::ListingPermit,
+    logical::{ApiError, Operation, ResponseBody},
+    state::ListingPermit,
 };
 
 fn missing(answer: Result<ResponseBody, ApiError>) -> Value {

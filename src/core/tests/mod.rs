@@ -22,7 +22,7 @@ use super::{
     Core, Progress,
     node::Node,
     pipeline::{
-        route::{Access, Action, RunsOn},
+        Access, Action, RunsOn,
         routes::{self, ENGINE_ROUTES},
         single_flight::LeaderOutcome,
     },
@@ -30,17 +30,12 @@ use super::{
 };
 use crate::{
     barrier::MountId,
-    logical::record::{Record, kind},
     logical::{
-        error::ApiError,
-        request::{Operation, new_request_id},
-        response::{HealthState, ResponseBody},
+        ApiError, HealthState, Operation, ResponseBody, new_request_id,
+        record::{Record, kind},
     },
     policy::{PolicyEpoch, PolicyText},
-    state::{
-        mounts::MountTable,
-        transaction::{Transaction, seal_record},
-    },
+    state::{MountTable, Transaction, seal_record},
 };
 
 #[tokio::test]

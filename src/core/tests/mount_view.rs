@@ -20,16 +20,13 @@ use crate::{
     },
     framework::{Description, Engine, MountView},
     logical::{
-        error::ApiError,
+        ApiError, Operation,
         record::{
             Record, record,
             tests::{Pet, PetV1},
         },
-        request::Operation,
     },
-    state::{
-        mounts::MountTable, parsed_cache::Parsed, preparation::Preparation, tasks, transaction::Transaction,
-    },
+    state::{MountTable, Parsed, Preparation, Transaction, tasks},
 };
 
 /// An engine without paths, whose tasks do what their names say.

@@ -8,8 +8,8 @@ use serde_json::{Value, json};
 use crate::{
     barrier::MountId,
     core::test_replica::{TestNode, leader, logical},
-    logical::{error::ApiError, page::Page, record::kind, request::Operation},
-    state::transaction::{Transaction, seal_record},
+    logical::{ApiError, Operation, Page, record::kind},
+    state::{Transaction, seal_record},
 };
 
 /// Returns the keys of a page. Empty for status 404.

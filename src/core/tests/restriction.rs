@@ -13,12 +13,9 @@ use crate::{
         test_replica::{ROOT, TestNode, cluster_with, leader, logical, request},
     },
     logical::{
-        error::ApiError,
-        request::{
-            Operation::{self, Delete, Read, Update},
-            Request,
-        },
-        response::ResponseBody,
+        ApiError,
+        Operation::{self, Delete, Read, Update},
+        Request, ResponseBody,
     },
     quota::rate_limit::RateLimitDecision,
     secret::SecretString,

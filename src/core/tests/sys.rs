@@ -9,11 +9,7 @@ use crate::{
         node::Warning,
         test_replica::{ROOT, TestNode, cluster, leader, request},
     },
-    logical::{
-        error::ApiError,
-        request::Operation,
-        response::{HealthState, ResponseBody},
-    },
+    logical::{ApiError, HealthState, Operation, ResponseBody},
     secret::SecretString,
 };
 

@@ -10,11 +10,7 @@ use crate::{
         Progress,
         test_replica::{TestNode, cluster, leader, logical, request},
     },
-    logical::{
-        error::ApiError,
-        request::{Operation, Request},
-        response::{Logical, ResponseBody},
-    },
+    logical::{ApiError, Logical, Operation, Request, ResponseBody},
     secret::SecretString,
 };
 
@@ -142,7 +138,7 @@ async fn revocation_ends_all_descendants_at_once() {
 }
 
 pub fn names(node: &TestNode, folder: &[&str]) -> Vec<String> {
-    use crate::state::transaction::Transaction;
+    use crate::state::Transaction;
     let (unsealed, replica) = node.core.open().unwrap();
     let mut txn = Transaction::new(std::sync::Arc::clone(&unsealed.barrier), replica.state(), 0);
     let found = txn.list(crate::barrier::MountId::VAULT, folder).unwrap();

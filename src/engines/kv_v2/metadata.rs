@@ -23,7 +23,7 @@ use serde_json::{Map, Value, json};
 use crate::{
     framework::MountView,
     logical::{
-        error::ApiError,
+        ApiError,
         record::{kind, record},
         time::{go_duration, rfc3339},
     },

@@ -15,17 +15,15 @@ use crate::{
         to_json_bytes, writes,
     },
     logical::{
-        error::ApiError,
+        ApiError, KvVersion, Logical,
+        Operation::{self, Delete, List, Patch, Read, Update},
+        Page, ResponseBody,
         fields::{NoFields, Nullable, Seconds, Unparsed, integer},
-        json,
-        page::Page,
-        path::segments,
-        request::Operation::{self, Delete, List, Patch, Read, Update},
-        response::{KvVersion, Logical, ResponseBody},
+        json, segments,
         time::go_duration,
     },
     secret::{SecretBytes, SecretString},
-    state::mounts::MountEntry,
+    state::MountEntry,
 };
 
 const AREAS: [&str; 6] = ["data", "metadata", "delete", "undelete", "destroy", "subkeys"];

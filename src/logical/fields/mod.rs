@@ -26,7 +26,7 @@ pub use self::{
     list::FieldList,
     weak::{integer, parse_bool},
 };
-use super::{error::ApiError, request::Request};
+use super::{ApiError, Request};
 use crate::secret::SecretString;
 
 /// A struct with the fields of a request, or a tuple of such structs.

@@ -8,7 +8,7 @@ use serde::{
 };
 use serde_json::{Map, Value};
 
-use crate::logical::{error::ApiError, time::parse_duration_s};
+use crate::logical::{ApiError, time::parse_duration_s};
 
 /// Maximum number of items of a list that is sent as one string. Vault has this limit for arrays.
 pub(super) const MAX_SPLIT_ITEMS: usize = 10_000;

@@ -15,7 +15,7 @@ use bincode::{
     enc::write::SizeWriter,
 };
 
-use super::error::ApiError;
+use super::ApiError;
 use crate::{barrier::RecordType, secret::SecretBytes};
 
 /// Maximum memory for decoding a record, whatever lengths the record claims.

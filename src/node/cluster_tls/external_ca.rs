@@ -8,7 +8,7 @@ use keystead_raft::{Enrolment, OwnCertificate};
 use keystead_tls::{ClusterId, PeerName, external_ca};
 
 use crate::{
-    logical::{error::ApiError, uuid},
+    logical::{ApiError, uuid},
     state::records::ClusterAuthority,
 };
 

@@ -23,7 +23,7 @@ use tokio::sync::watch;
 
 use super::{CertificateExpiry, VaultKeys, VaultNode, membership::membership_error, sleep_while_running};
 use crate::{
-    logical::error::ApiError,
+    logical::ApiError,
     state::records::{self, ClusterAuthority},
 };
 

@@ -23,7 +23,7 @@ use serde_json::{Map, Value};
 
 use crate::{
     barrier::VaultId,
-    logical::error::ApiError,
+    logical::ApiError,
     node::{JoinTarget, VaultNode},
     seal::SealConfig,
 };

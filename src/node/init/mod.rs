@@ -25,12 +25,12 @@ use crate::{
         initial_writes,
         node::{InitRequest, InitResponse},
     },
-    logical::{error::ApiError, uuid},
+    logical::{ApiError, uuid},
     seal::{
         self, AutoSealInitError, EncodedShares, InitOutput, InitParams, PgpKey, SealConfig, SealKind, Share,
     },
     secret::{SecretString, random_array},
-    state::{blocking::blocking_if, records},
+    state::{blocking_if, records},
     token::random_token,
 };
 

@@ -24,7 +24,7 @@ use super::{
 use crate::{
     client::{Cause, ClientError, HttpResponse},
     core::node::JoinRequest,
-    logical::error::ApiError,
+    logical::ApiError,
     node::{
         JoinTarget, VaultKeys, VaultNode, cluster_tls::external_ca::ExternalCertificate, feature_level,
         forget_enrolment, sleep_while_running,

@@ -28,7 +28,7 @@ use super::{
     JoinTarget, NodeSettings, VaultKeys, VaultNode, challenges::ChallengeIssuer, cluster_tls::external_ca,
     membership::membership_error,
 };
-use crate::{barrier::Mac, logical::error::ApiError, state::records};
+use crate::{barrier::Mac, logical::ApiError, state::records};
 
 const ANSWER_TAG: &str = "keystead/v1/join-answer";
 const REPLY_TAG: &str = "keystead/v1/join-reply";

@@ -11,7 +11,7 @@ use serde_json::Value;
 use crate::{
     client::{Address, Client, ClientConfig, ClientError, HttpResponse, Scheme},
     core::node::{JoinRequest, REACHES_NO_MEMBER},
-    logical::error::ApiError,
+    logical::ApiError,
     node::VaultNode,
 };
 

@@ -10,7 +10,7 @@ use serde_json::{Map, Value, json};
 use super::share_quorum::{KeyHolders, ShareQuorum};
 use crate::{
     core::node::{BreakGlassChange, BreakGlassRequest},
-    logical::error::ApiError,
+    logical::ApiError,
     node::{Seals, VaultNode, init::check_share_numbers},
     seal::{BREAK_GLASS_SEAL, InitParams, SealConfig, Share, ShareSet},
     secret::{RootKey, SecretString},

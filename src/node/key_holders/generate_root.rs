@@ -15,7 +15,7 @@ use zeroize::Zeroizing;
 use super::share_quorum::{KeyHolders, ShareQuorum};
 use crate::{
     core::{node::GenerateRootRequest, root_token_writes},
-    logical::{error::ApiError, request::new_request_id},
+    logical::{ApiError, new_request_id},
     node::{VaultKeys, VaultNode, init::encryption_failed},
     seal::{PgpKey, SealConfig, parse_keys},
     secret::SecretString,

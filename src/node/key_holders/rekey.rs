@@ -18,7 +18,7 @@ use crate::{
         node::{RekeyRequest, RekeyTarget},
         sys::seal::share_backup::{self, ShareBackup},
     },
-    logical::{error::ApiError, request::new_request_id},
+    logical::{ApiError, new_request_id},
     node::{
         VaultKeys, VaultNode,
         init::{check_share_numbers, encode_shares},

@@ -5,7 +5,7 @@
 use subtle::ConstantTimeEq as _;
 
 use crate::{
-    logical::{error::ApiError, uuid},
+    logical::{ApiError, uuid},
     node::unseal::progress,
     seal::{SealConfig, Share, SharePoint, ShareSet},
     secret::SecretString,

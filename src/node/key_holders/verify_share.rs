@@ -6,7 +6,7 @@
 
 use crate::{
     core::node::ShareFacts,
-    logical::error::ApiError,
+    logical::ApiError,
     node::{VaultNode, unseal::progress},
     seal::{BREAK_GLASS_SEAL, SealConfig, Share, ShareRejection, ShareSet},
     secret::SecretString,

@@ -16,11 +16,11 @@ use crate::{
         Barrier, DirectoryMac, JoinMac, Keyring, KeyringError, Mac, PeerMac, SnapshotMac, VaultId, derive,
         derive_persistent,
     },
-    logical::error::ApiError,
+    logical::ApiError,
     quota::LeaseCounter,
     seal::SealConfig,
     secret::{DerivedKey, RootKey},
-    state::parsed_cache::ParsedCache,
+    state::ParsedCache,
     token::{TokenCache, TokenKey, Unsealed},
 };
 

@@ -18,7 +18,7 @@ use zeroize::Zeroizing;
 
 use crate::{
     barrier::Keyring,
-    logical::{error::ApiError, request::new_request_id},
+    logical::{ApiError, new_request_id},
     node::{VaultKeys, VaultNode},
     seal::{NewRootKey, SealConfig},
     secret::RootKey,

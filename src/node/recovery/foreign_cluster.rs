@@ -31,7 +31,7 @@ use serde_json::{Map, Value};
 
 use crate::{
     barrier::Mac,
-    logical::{error::ApiError, uuid},
+    logical::{ApiError, uuid},
     node::{JoinTarget, VaultKeys, VaultNode, sleep_while_running},
     secret::random_array,
 };

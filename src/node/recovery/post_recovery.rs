@@ -13,7 +13,7 @@ use keystead_storage::{Check, Txn, Write};
 use keystead_tls::{ClusterCa, ClusterId, PeerName};
 
 use crate::{
-    logical::error::ApiError,
+    logical::ApiError,
     node::{VaultKeys, VaultNode, sleep_while_running},
     state::records::{self, ClusterAuthority},
 };

@@ -33,13 +33,10 @@ use crate::{
     barrier::{Barrier, Keyring, MountId},
     core::{background::reencrypt, node::RestoreRequest, sys::seal::share_backup},
     lease::{REVOCATIONS_PATH, Revocations},
-    logical::{error::ApiError, request::new_request_id},
+    logical::{ApiError, new_request_id},
     seal::SealConfig,
     secret::random_array,
-    state::{
-        records,
-        transaction::{open_any, record_key, seal_vault_record},
-    },
+    state::{open_any, record_key, records, seal_vault_record},
     token,
 };
 

@@ -14,8 +14,8 @@ use super::{Plan, bad_archive, cluster_records, inspect, propose_chunks_and_comm
 use crate::{
     backup::Inspection,
     barrier::Keyring,
-    core::{node::RestoreRequest, pipeline::context::Upload},
-    logical::error::ApiError,
+    core::{node::RestoreRequest, pipeline::Upload},
+    logical::ApiError,
     node::{
         ClusterName, VaultKeys, VaultNode,
         init::{NewCluster, lock::InitRefused},

@@ -18,7 +18,7 @@ use keystead_storage::{DataDir, write_file_durably};
 
 use super::new_node::STORED_SNAPSHOT;
 use crate::{
-    logical::error::ApiError,
+    logical::ApiError,
     node::{
         StartError, VaultNode,
         init::{MARKER, remove_marked_data},

@@ -13,9 +13,9 @@ use super::bad_archive;
 use crate::{
     backup,
     barrier::{Barrier, MountId, TokenHashing, VaultId, derive_persistent},
-    logical::{error::ApiError, record::kind},
+    logical::{ApiError, record::kind},
     secret::DerivedKey,
-    state::transaction::{record_key, seal_record},
+    state::{record_key, seal_record},
 };
 
 const PATH: [&str; 2] = ["core", "token-key"];

@@ -4,7 +4,7 @@ use keystead_raft::{Consensus as _, ProposeOutcome};
 use keystead_storage::{Check, Txn, Version, Write};
 
 use crate::{
-    logical::{error::ApiError, request::new_request_id},
+    logical::{ApiError, new_request_id},
     node::VaultNode,
     seal::SealConfig,
     secret::RootKey,

@@ -10,7 +10,7 @@ use keystead_raft::Consensus as _;
 
 use crate::{
     core::node::Warning,
-    logical::error::ApiError,
+    logical::ApiError,
     node::{VaultNode, sleep_while_running},
     seal::{SealConfig, Share, SharePoint, ShareRejection, ShareSet, combine_recovery_shares},
     secret::{Kek, RootKey},

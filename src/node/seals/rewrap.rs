@@ -10,7 +10,7 @@ use keystead_raft::Consensus as _;
 
 use crate::{
     core::node::{SealWrap, WrapState},
-    logical::error::ApiError,
+    logical::ApiError,
     node::VaultNode,
     seal::{AutoSeal, AutoUnsealError, SealConfig, SealEntry, SealError},
     secret::RootKey,

@@ -23,7 +23,7 @@ use crate::{
         node::Node as _,
         sys::cluster::snapshot_auto::{Schedule, ScheduleStatus, Target},
     },
-    logical::error::ApiError,
+    logical::ApiError,
     node::{VaultKeys, VaultNode, sleep_while_running},
 };
 

@@ -30,7 +30,7 @@ use tokio::{
 use super::{VaultKeys, VaultNode};
 use crate::{
     backup::{self, Configuration, KeysteadMeta, Meta, Server},
-    logical::{error::ApiError, response::Download},
+    logical::{ApiError, Download},
 };
 
 /// Maximum time to wait until another snapshot of this node has been sent.

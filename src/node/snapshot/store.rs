@@ -18,7 +18,7 @@ use object_store::{
 
 use super::Archive;
 use crate::core::{
-    pipeline::context::Upload,
+    pipeline::Upload,
     sys::cluster::snapshot_auto::{S3, Schedule, Target},
 };
 
@@ -147,7 +147,7 @@ impl SnapshotStore {
                 }
                 looked_at = left;
             }
-            crate::state::blocking::blocking_if(true, || out.write_all(&bytes)).map_err(|e| e.to_string())?;
+            crate::state::blocking_if(true, || out.write_all(&bytes)).map_err(|e| e.to_string())?;
             left = left.saturating_sub(bytes.len() as u64);
         }
         Ok(Fetched::Copy(copy))

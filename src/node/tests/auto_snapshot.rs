@@ -10,11 +10,7 @@ use crate::{
         Core, Settings,
         sys::cluster::snapshot_auto::{Schedule, ScheduleStatus, Target},
     },
-    logical::{
-        path::RequestPath,
-        request::{Operation, Request},
-        response::ResponseBody,
-    },
+    logical::{Operation, Request, RequestPath, ResponseBody},
     node::snapshot::{
         auto_snapshot::{SnapshotsInProgress, VerifyError},
         store::SnapshotStore,

@@ -29,8 +29,8 @@ use crate::{
         sys::seal::share_backup::ShareBackup,
         test_replica,
     },
-    logical::request::Operation,
-    state::transaction::Transaction,
+    logical::Operation,
+    state::Transaction,
 };
 
 async fn opened() -> (Fixture, InitResponse) {

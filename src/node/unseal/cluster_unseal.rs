@@ -11,7 +11,7 @@ use subtle::ConstantTimeEq as _;
 
 use crate::{
     core::node::{ClusterUnseal, MemberSealState, Node as _, UnsealCandidate},
-    logical::{error::ApiError, uuid},
+    logical::{ApiError, uuid},
     node::{VaultNode, keys::rotation},
     state::records,
 };

@@ -29,7 +29,7 @@ use super::{
 use crate::{
     barrier::Keyring,
     core::node::{Node as _, ResetRequest, SealStatus, UnsealRequest},
-    logical::{error::ApiError, uuid},
+    logical::{ApiError, uuid},
     seal::{SealConfig, Share, ShareRejection},
     secret::RootKey,
     state::records,

@@ -10,7 +10,7 @@ use super::{Check, cluster_certificate, tcp_listeners};
 use crate::{
     client::Address,
     config::{ListenerTls, ServerConfig, StorageConfig},
-    logical::timestamp::Timestamp,
+    logical::Timestamp,
     server::listeners::tls_files,
 };
 
@@ -117,8 +117,7 @@ fn trusted(path: &Path) -> Check {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)] // in a test, a panic is the report
 mod tests {
-    use super::super::Status;
-    use super::*;
+    use super::{super::Status, *};
 
     #[test]
     fn expired_certificate_fails_and_an_old_one_is_a_warning() {

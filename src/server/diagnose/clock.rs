@@ -5,7 +5,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use super::{Check, Status};
 use crate::{
     config::{RetryJoin, ServerConfig, StorageConfig},
-    logical::timestamp::Timestamp,
+    logical::Timestamp,
     server::{CommandError, start::join_target},
 };
 

@@ -5,7 +5,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use keystead_raft::{Enrolment, EnrolmentError, Identity};
 
 use super::Check;
-use crate::{config::RaftStorageConfig, logical::timestamp::Timestamp, node::CertificateExpiry};
+use crate::{config::RaftStorageConfig, logical::Timestamp, node::CertificateExpiry};
 
 const NAME: &str = "Check Cluster Certificate";
 const DAY_S: i64 = 86_400;
@@ -65,8 +65,7 @@ fn dates(node_id: &str, ends: CertificateExpiry, now_s: i64) -> Check {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::server::certificate_request;
-    use crate::server::diagnose::Status;
+    use crate::server::{certificate_request, diagnose::Status};
     use keystead_tls::{external_ca, issue};
 
     #[test]

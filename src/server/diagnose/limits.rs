@@ -3,8 +3,7 @@
 use rustix::process::{Resource, Rlimit, getrlimit};
 
 use super::Check;
-use crate::config::ServerConfig;
-use crate::secret;
+use crate::{config::ServerConfig, secret};
 
 /// Recommended minimum.
 /// Below it, a busy server runs out of file descriptors for connections and storage.
@@ -52,8 +51,7 @@ fn locked_memory(disabled: bool) -> Check {
 
 #[cfg(test)]
 mod tests {
-    use super::super::Status;
-    use super::*;
+    use super::{super::Status, *};
 
     #[test]
     fn low_limits_are_reported() {

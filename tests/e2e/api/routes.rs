@@ -7,7 +7,7 @@ use bytes::Bytes;
 use keystead::{
     Operation,
     core::pipeline::{
-        route::{Access, Action, Route, RunsOn},
+        Access, Action, Route, RunsOn,
         routes::{self, ENGINE_ROUTES},
     },
 };

@@ -13,10 +13,10 @@ use std::future::Future;
 
 use serde_json::Value;
 
-use crate::cli::flags::{Flag, Kind};
-use crate::cli::output::{self, Document, Format};
-use crate::cli::{Command, Invocation, Outcome};
-use crate::seal::{HsmKeyFacts, HsmTokenFacts, SealError};
+use crate::{
+    cli::{Command, Document, Flag, Format, Invocation, Kind, Outcome, output},
+    seal::{HsmKeyFacts, HsmTokenFacts, SealError},
+};
 use seals::ConfiguredSeal;
 
 /// Exit code if the PKCS#11 token rejects a call or does not respond.

@@ -2,10 +2,12 @@
 
 use std::path::PathBuf;
 
-use crate::cli::Invocation;
-use crate::config::{self, ConfigError, Pkcs11Config, SealStanzaKind, StorageConfig};
-use crate::seal::{Pkcs11Seal, current_program};
-use crate::secret::SecretString;
+use crate::{
+    cli::Invocation,
+    config::{self, ConfigError, Pkcs11Config, SealStanzaKind, StorageConfig},
+    seal::{Pkcs11Seal, current_program},
+    secret::SecretString,
+};
 
 /// Flags that set a parameter of the `seal` stanza, with the suffix of their environment variable.
 const PARAMETERS: [(&str, &str); 9] = [

@@ -4,14 +4,16 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-use super::seals::{self, ConfiguredSeal};
-use super::wrapped_keys::{self, WrappedKey};
-use super::{TOKEN_REFUSED, run_token_calls};
-use crate::cli::output::{self, Document, Format};
-use crate::cli::settings::ConnectionSettings;
-use crate::cli::{Invocation, Outcome};
-use crate::seal::{AutoSeal, HsmKeyFacts, HsmTokenFacts, SealError};
-use crate::secret::Kek;
+use super::{
+    TOKEN_REFUSED, run_token_calls,
+    seals::{self, ConfiguredSeal},
+    wrapped_keys::{self, WrappedKey},
+};
+use crate::{
+    cli::{Document, Format, Invocation, Outcome, output, settings::ConnectionSettings},
+    seal::{AutoSeal, HsmKeyFacts, HsmTokenFacts, SealError},
+    secret::Kek,
+};
 
 /// State of a seal and its PKCS#11 token.
 struct HsmSealReport {

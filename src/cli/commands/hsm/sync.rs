@@ -5,9 +5,7 @@ use std::time::{Duration, Instant};
 use serde_json::json;
 
 use super::wrapped_keys::{self, WrappedKey};
-use crate::cli::flags::{Flag, Kind};
-use crate::cli::output::{self, Document, Format};
-use crate::cli::{Invocation, Outcome};
+use crate::cli::{Document, Flag, Format, Invocation, Kind, Outcome, output};
 
 /// Flags of `hsm sync`.
 pub const FLAGS: &[Flag] = &[

@@ -2,10 +2,7 @@
 
 use serde_json::Value;
 
-use crate::cli::output::{self, Document};
-use crate::cli::request_error::RequestError;
-use crate::cli::secret::Secret;
-use crate::cli::session::Session;
+use crate::cli::{Document, RequestError, Secret, Session, output};
 
 /// API path that returns and renews the wrapped root keys.
 pub const PATH: &str = "sys/seal-backend-sync";

@@ -2,12 +2,8 @@
 
 use serde_json::{Map, Value};
 
-use super::super::logical::no_value;
-use super::mount::SecretLocation;
-use super::put::print_path;
-use crate::cli::output::{self, Format};
-use crate::cli::secret::Secret;
-use crate::cli::{Invocation, Outcome};
+use super::{super::logical::no_value, mount::SecretLocation, put::print_path};
+use crate::cli::{Format, Invocation, Outcome, Secret, output};
 
 pub fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
     invocation.expect_args(1)?;

@@ -1,7 +1,9 @@
 //! `kv list`.
 
-use super::super::logical::{list_page, print_list};
-use super::mount::SecretLocation;
+use super::{
+    super::logical::{list_page, print_list},
+    mount::SecretLocation,
+};
 use crate::cli::{Invocation, Outcome};
 
 pub fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {

@@ -2,14 +2,12 @@
 
 use serde_json::{Map, Value};
 
-use super::super::logical::{no_value, print_or_field};
-use super::mount::SecretLocation;
-use super::put::print_path;
-use crate::cli::output::{self, Format};
-use crate::cli::request_error::RequestError;
-use crate::cli::secret::Secret;
-use crate::cli::session::Session;
-use crate::cli::{Invocation, Outcome};
+use super::{
+    super::logical::{no_value, print_or_field},
+    mount::SecretLocation,
+    put::print_path,
+};
+use crate::cli::{Format, Invocation, Outcome, RequestError, Secret, Session, output};
 
 fn open(invocation: &mut Invocation<'_, '_>) -> Result<(Session, String), i32> {
     invocation.expect_args(1)?;

@@ -13,8 +13,7 @@ mod rollback;
 mod versions;
 
 use super::logical::{AFTER, LIMIT};
-use crate::cli::flags::{Flag, Kind};
-use crate::cli::{Command, FIELD};
+use crate::cli::{Command, FIELD, Flag, Kind};
 
 const MOUNT: Flag = Flag::new("mount", Kind::Text, "Path of the KV engine. KEY is then relative to it.");
 

@@ -3,10 +3,7 @@
 use serde_json::Value;
 
 use super::super::logical::{secret_path, trim_path};
-use crate::cli::Invocation;
-use crate::cli::request_error::RequestError;
-use crate::cli::secret::Secret;
-use crate::cli::session::Session;
+use crate::cli::{Invocation, RequestError, Secret, Session};
 
 /// The mount and the name of a KV secret, from which its API paths are built.
 pub struct SecretLocation {

@@ -2,14 +2,12 @@
 
 use serde_json::{Map, Value, json};
 
-use super::super::logical::{no_value, print_or_field};
-use super::mount::SecretLocation;
-use super::put::print_written_version;
-use crate::cli::output::Format;
-use crate::cli::request_error::RequestError;
-use crate::cli::secret::Secret;
-use crate::cli::session::Session;
-use crate::cli::{Invocation, Outcome, data};
+use super::{
+    super::logical::{no_value, print_or_field},
+    mount::SecretLocation,
+    put::print_written_version,
+};
+use crate::cli::{Format, Invocation, Outcome, RequestError, Secret, Session, data};
 
 /// How `kv patch` applies the change.
 enum Method {

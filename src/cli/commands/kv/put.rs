@@ -2,11 +2,8 @@
 
 use serde_json::{Map, Value, json};
 
-use super::super::logical::print_or_field;
-use super::mount::SecretLocation;
-use crate::cli::output::{self, Format};
-use crate::cli::secret::Secret;
-use crate::cli::{Invocation, Outcome, data};
+use super::{super::logical::print_or_field, mount::SecretLocation};
+use crate::cli::{Format, Invocation, Outcome, Secret, data, output};
 
 pub fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
     match invocation.args.len() {

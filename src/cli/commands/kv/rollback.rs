@@ -2,9 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::super::logical::no_value;
-use super::mount::SecretLocation;
-use super::patch::CurrentVersion;
+use super::{super::logical::no_value, mount::SecretLocation, patch::CurrentVersion};
 use crate::cli::{Invocation, Outcome};
 
 pub fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {

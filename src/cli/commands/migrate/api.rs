@@ -5,10 +5,10 @@ use std::time::{Duration, Instant};
 use serde_json::{Map, Value};
 use zeroize::Zeroizing;
 
-use crate::cli::request_error::RequestError;
-use crate::cli::secret::Secret;
-use crate::cli::session::wiped_body;
-use crate::client::{Client, escape_path};
+use crate::{
+    cli::{RequestError, Secret, session::wiped_body},
+    client::{Client, escape_path},
+};
 
 /// Time for which a failed request is repeated, once per second. A failover takes less time. A rate
 /// limit quota of the source lets some of the requests through in each second.

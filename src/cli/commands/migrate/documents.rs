@@ -2,10 +2,11 @@
 
 use serde_json::{Map, Value, json};
 
-use super::api::Api;
-use super::{Change, CopyResult, MISSING, Migration, only_in_target};
-use crate::cli::request_error::RequestError;
-use crate::policy::{Policy, Rule};
+use super::{Change, CopyResult, MISSING, Migration, api::Api, only_in_target};
+use crate::{
+    cli::RequestError,
+    policy::{Policy, Rule},
+};
 
 /// Policies that a server defines itself.
 const BUILT_IN_POLICIES: [&str; 4] = ["root", "default-ceiling", "response-wrapping", "control-group"];

@@ -7,7 +7,7 @@ use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
 use super::{Change, CopyResult, MISSING, Migration, api::Api, only_in_target};
-use crate::{cli::request_error::RequestError, logical::timestamp::Timestamp};
+use crate::{cli::RequestError, logical::Timestamp};
 
 /// Number of versions that are kept if neither key nor mount has a setting.
 const DEFAULT_MAX_VERSIONS: u64 = 10;

@@ -32,11 +32,7 @@ use zeroize::Zeroizing;
 use super::operator::raft::snapshot::ProgressDisplay;
 use crate::{
     cli::{
-        Command, Invocation, Outcome, RequestMode,
-        flags::{Flag, Kind},
-        request_error::RequestError,
-        settings::ConnectionSettings,
-        ui::Ui,
+        Command, Flag, Invocation, Kind, Outcome, RequestError, RequestMode, Ui, settings::ConnectionSettings,
     },
     client::{Address, Cause, Client, ClientConfig, Scheme, Token},
 };

@@ -2,12 +2,14 @@
 
 use serde_json::{Value, json};
 
-use super::api::Api;
-use super::documents::{
-    Fields, add_omitted, describe_differences, differences, is_default, object, text, unsupported,
+use super::{
+    Change, CopyResult, MISSING, Migration, ONLY_IN_TARGET, Pass,
+    api::Api,
+    documents::{
+        Fields, add_omitted, describe_differences, differences, is_default, object, text, unsupported,
+    },
 };
-use super::{Change, CopyResult, MISSING, Migration, ONLY_IN_TARGET, Pass};
-use crate::cli::request_error::RequestError;
+use crate::cli::RequestError;
 
 /// Mounts that every server has and that are not copied.
 const SYSTEM_MOUNTS: [&str; 4] = ["sys/", "identity/", "cubbyhole/", "agent-registry/"];

@@ -5,8 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::json;
 
 use super::{CopyResult, Pass};
-use crate::cli::output::{self, Document, Format};
-use crate::cli::ui::Ui;
+use crate::cli::{Document, Format, Ui, output};
 
 /// Maximum number of copied paths that the report names. A first run usually copies more.
 const MAX_NAMED: usize = 200;

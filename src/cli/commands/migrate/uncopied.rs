@@ -2,10 +2,12 @@
 
 use serde_json::Value;
 
-use super::Migration;
-use super::api::Api;
-use super::documents::{Fields, describe_differences, differences, is_default, text};
-use crate::cli::request_error::RequestError;
+use super::{
+    Migration,
+    api::Api,
+    documents::{Fields, describe_differences, differences, is_default, text},
+};
+use crate::cli::RequestError;
 
 const NO_IDENTITIES: &str =
     "identities are not copied; add these policies to the roles or users of the clients";

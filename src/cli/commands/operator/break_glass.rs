@@ -3,11 +3,7 @@
 use serde_json::{Map, Value, json};
 
 use super::{Prompt, enter_key};
-use crate::cli::flags::{Flag, Kind};
-use crate::cli::output::{self, Document, Format};
-use crate::cli::session::Session;
-use crate::cli::ui::wrap;
-use crate::cli::{Invocation, Outcome};
+use crate::cli::{Document, Flag, Format, Invocation, Kind, Outcome, Session, output, ui::wrap};
 
 /// Flags of `operator break-glass enable`, which creates keys to unseal without the auto seals.
 pub const ENABLE_FLAGS: &[Flag] = &[

@@ -4,11 +4,8 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Map, Value, json};
 
-use super::super::status::SealAndLeaderStatus;
-use super::unseal;
-use crate::cli::output::{self, Document, Format};
-use crate::cli::session::Session;
-use crate::cli::{Invocation, Outcome};
+use super::{super::status::SealAndLeaderStatus, unseal};
+use crate::cli::{Document, Format, Invocation, Outcome, Session, output};
 
 /// Exit code of the command if a member is still sealed.
 pub const STILL_SEALED: i32 = 2;

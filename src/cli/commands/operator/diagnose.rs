@@ -6,14 +6,8 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use serde_json::Value;
 
 use crate::{
-    cli::{
-        Invocation, Outcome,
-        commands::version,
-        flags::{Flag, Kind},
-        output::{self, Document, Format},
-        ui::wrap,
-    },
-    logical::timestamp::Timestamp,
+    cli::{Document, Flag, Format, Invocation, Kind, Outcome, commands::version, output, ui::wrap},
+    logical::Timestamp,
     server::diagnose::{self, Check, Status},
 };
 

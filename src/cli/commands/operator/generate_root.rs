@@ -6,12 +6,10 @@ use serde_json::{Value, json};
 use zeroize::Zeroizing;
 
 use super::{Prompt, enter_key, init::pgp_key, wipe};
-use crate::cli::flags::{Flag, Kind};
-use crate::cli::output::{self, Document, Format};
-use crate::cli::session::Session;
-use crate::cli::ui::wrap;
-use crate::cli::{Invocation, Outcome};
-use crate::token::random_otp;
+use crate::{
+    cli::{Document, Flag, Format, Invocation, Kind, Outcome, Session, output, ui::wrap},
+    token::random_otp,
+};
 
 pub const FLAGS: &[Flag] = &[
     Flag::new("init", Kind::Bool, "Start the operation. The key shares are entered afterwards."),

@@ -4,12 +4,10 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 
-use crate::cli::flags::{Flag, Kind};
-use crate::cli::output::{self, Document, Format};
-use crate::cli::session::Session;
-use crate::cli::ui::wrap;
-use crate::cli::{Invocation, Outcome, data};
-use crate::core::node::REACHES_NO_MEMBER;
+use crate::{
+    cli::{Document, Flag, Format, Invocation, Kind, Outcome, Session, data, output, ui::wrap},
+    core::node::REACHES_NO_MEMBER,
+};
 
 pub const FLAGS: &[Flag] = &[
     Flag::new("key-shares", Kind::Int, "Number of unseal key shares; 5 by default."),

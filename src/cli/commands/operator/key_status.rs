@@ -3,12 +3,8 @@
 use serde_json::{Map, Value};
 
 use crate::{
-    cli::{
-        Invocation, Outcome,
-        output::{self, Document, Format},
-        session::Session,
-    },
-    logical::timestamp::Timestamp,
+    cli::{Document, Format, Invocation, Outcome, Session, output},
+    logical::Timestamp,
 };
 
 pub fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {

@@ -3,11 +3,8 @@
 use serde_json::Value;
 
 use crate::{
-    cli::{
-        Invocation, Outcome,
-        output::{self, Document, Format},
-    },
-    logical::timestamp::Timestamp,
+    cli::{Document, Format, Invocation, Outcome, output},
+    logical::Timestamp,
 };
 
 /// Runs `operator members`, which lists the nodes of the cluster.

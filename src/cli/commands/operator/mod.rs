@@ -19,9 +19,7 @@ use serde_json::{Value, json};
 use zeroize::Zeroizing;
 
 use self::raft::{autopilot, cluster_keys, rebuild, recover, restore, snapshot};
-use crate::cli::request_error::RequestError;
-use crate::cli::ui::wrap;
-use crate::cli::{Command, Invocation};
+use crate::cli::{Command, Invocation, RequestError, ui::wrap};
 
 /// Definitions of `operator` and its subcommands.
 pub const COMMANDS: &[Command] = &[

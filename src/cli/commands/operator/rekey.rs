@@ -6,11 +6,7 @@ use super::{
     Prompt, enter_key,
     init::{check_pgp_key_count, pgp_keys},
 };
-use crate::cli::flags::{Flag, Kind};
-use crate::cli::output::{self, Document, Format};
-use crate::cli::session::Session;
-use crate::cli::ui::wrap;
-use crate::cli::{Invocation, Outcome};
+use crate::cli::{Document, Flag, Format, Invocation, Kind, Outcome, Session, output, ui::wrap};
 
 pub const FLAGS: &[Flag] = &[
     Flag::new("init", Kind::Bool, "Start the operation. The current keys are entered afterwards."),

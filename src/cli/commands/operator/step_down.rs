@@ -2,9 +2,7 @@
 
 use serde_json::{Map, Value};
 
-use crate::cli::flags::{Flag, Kind};
-use crate::cli::output::{self, Document, Format};
-use crate::cli::{Invocation, Outcome};
+use crate::cli::{Document, Flag, Format, Invocation, Kind, Outcome, output};
 
 /// Flags of `operator safe-to-stop`.
 pub const SAFE_FLAGS: &[Flag] =

@@ -5,14 +5,8 @@ use std::io::ErrorKind;
 use serde_json::{Value, json};
 use zeroize::Zeroizing;
 
-use super::super::status::SealAndLeaderStatus;
-use super::{cluster_unseal, retry_rejected_key, wipe};
-use crate::cli::flags::{Flag, Kind};
-use crate::cli::output::Format;
-use crate::cli::request_error::RequestError;
-use crate::cli::session::Session;
-use crate::cli::ui::wrap;
-use crate::cli::{Invocation, Outcome};
+use super::{super::status::SealAndLeaderStatus, cluster_unseal, retry_rejected_key, wipe};
+use crate::cli::{Flag, Format, Invocation, Kind, Outcome, RequestError, Session, ui::wrap};
 
 pub const FLAGS: &[Flag] = &[
     Flag::new("reset", Kind::Bool, "Discard the keys entered so far."),

@@ -3,8 +3,7 @@
 use serde_json::{Value, json};
 
 use super::{retry_rejected_key, unseal::read_key, wipe};
-use crate::cli::output::{self, Document, Format};
-use crate::cli::{Invocation, Outcome};
+use crate::cli::{Document, Format, Invocation, Outcome, output};
 
 /// Runs `operator verify-share`, which checks a key share without unsealing.
 pub fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {

@@ -2,11 +2,8 @@
 
 use serde_json::{Map, Value, json};
 
-use super::super::logical::trim_path;
-use super::options;
-use crate::cli::duration::GoDuration;
-use crate::cli::flags::{Flag, Kind};
-use crate::cli::{Invocation, Outcome};
+use super::{super::logical::trim_path, options};
+use crate::cli::{Flag, Invocation, Kind, Outcome, duration::GoDuration};
 
 pub const FLAGS: &[Flag] = &[
     Flag::new("path", Kind::Text, "Path of the engine; by default its type."),

@@ -2,8 +2,7 @@
 
 use serde_json::{Map, Value};
 
-use crate::cli::output::{self, Document, Format};
-use crate::cli::{Invocation, Outcome};
+use crate::cli::{Document, Format, Invocation, Outcome, output};
 
 pub fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
     show(invocation, "sys/mounts", "Error listing secrets engines", false)

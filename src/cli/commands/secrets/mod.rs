@@ -8,9 +8,7 @@ pub mod restore;
 mod tune;
 
 use super::logical::trim_path;
-use crate::cli::confirm::YES;
-use crate::cli::flags::{Flag, Kind};
-use crate::cli::{Command, Invocation, Outcome};
+use crate::cli::{Command, Flag, Invocation, Kind, Outcome, confirm::YES};
 
 /// Definitions of `secrets` and its subcommands.
 pub const COMMANDS: &[Command] = &[

@@ -3,7 +3,7 @@
 use serde_json::{Map, Value};
 
 use super::super::logical::trim_path;
-use crate::cli::flags::{Flag, Kind, ParsedFlags};
+use crate::cli::{Flag, Kind, ParsedFlags};
 
 pub const DESCRIPTION: Flag = Flag::new("description", Kind::Text, "Human-readable description.");
 pub const DEFAULT_LEASE_TTL: Flag =

@@ -2,10 +2,8 @@
 
 use serde_json::{Map, Value};
 
-use super::super::logical::trim_path;
-use super::options;
-use crate::cli::flags::Flag;
-use crate::cli::{Invocation, Outcome};
+use super::{super::logical::trim_path, options};
+use crate::cli::{Flag, Invocation, Outcome};
 
 pub const FLAGS: &[Flag] = &[
     options::DESCRIPTION,

@@ -6,13 +6,9 @@ use keystead_tls::{ClusterId, PeerName, external_ca, issue};
 
 use super::{read, write_new};
 use crate::{
-    cli::{
-        Invocation, Outcome,
-        flags::{Flag, Kind},
-        output::{self, Document, Format},
-    },
+    cli::{Document, Flag, Format, Invocation, Kind, Outcome, output},
     config::RaftStorageConfig,
-    logical::{timestamp::Timestamp, uuid},
+    logical::{Timestamp, uuid},
     server::{
         CommandError,
         certificate_request::{self, CertificatePurpose, TargetCluster},

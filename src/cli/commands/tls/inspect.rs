@@ -7,11 +7,8 @@ use serde_json::Value;
 
 use super::read;
 use crate::{
-    cli::{
-        Invocation, Outcome,
-        output::{self, Document, Format},
-    },
-    logical::timestamp::Timestamp,
+    cli::{Document, Format, Invocation, Outcome, output},
+    logical::Timestamp,
 };
 
 /// Runs `tls inspect`, which shows the certificates in files.

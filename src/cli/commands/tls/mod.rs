@@ -12,8 +12,7 @@ use std::path::{Path, PathBuf};
 use keystead_tls::issue;
 use zeroize::Zeroizing;
 
-use crate::cli::flags::{Flag, Kind};
-use crate::cli::{Command, Invocation, Outcome};
+use crate::cli::{Command, Flag, Invocation, Kind, Outcome};
 
 /// Definitions of `tls` and its subcommands.
 pub const COMMANDS: &[Command] = &[

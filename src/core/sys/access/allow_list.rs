@@ -18,16 +18,16 @@ use crate::{
     core::{
         Core,
         cluster_settings::ALLOW_LIST_PATH,
-        pipeline::route::{Access, Call, Route, reads, route, writes},
+        pipeline::{Access, Call, Route, reads, route, writes},
     },
     logical::{
+        ApiError,
+        Operation::{Delete, Read, Update},
+        ResponseBody,
         client_address::ip,
-        error::ApiError,
         fields::NoFields,
-        request::Operation::{Delete, Read, Update},
-        response::ResponseBody,
     },
-    state::transaction::Transaction,
+    state::Transaction,
 };
 
 /// The endpoint `sys/config/allow-list`.

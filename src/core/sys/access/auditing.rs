@@ -8,25 +8,16 @@ use crate::{
     audit::{AuditContext, PendingEntry, settings},
     core::{
         Core,
-        pipeline::{
-            authorization::{Caller, UncheckedCall},
-            context::RequestContext,
-            route::{Access, Route, reads, route, writes},
-            routes,
-        },
+        pipeline::{Access, Caller, RequestContext, Route, UncheckedCall, reads, route, routes, writes},
     },
     logical::{
-        error::ApiError,
+        ApiError,
+        Operation::{self, Delete, Read, Update},
+        Request, RequestPath, ResponseBody,
         fields::NoFields,
-        path::RequestPath,
-        request::{
-            Operation::{self, Delete, Read, Update},
-            Request,
-        },
-        response::ResponseBody,
     },
     secret::SecretString,
-    state::transaction::Transaction,
+    state::Transaction,
     token::{Unsealed, find_by_token},
 };
 

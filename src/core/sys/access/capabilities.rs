@@ -8,21 +8,16 @@ use serde_json::{Map, Value, json};
 use super::tokens::{AccessorField, TokenField};
 use crate::{
     core::pipeline::{
-        authorization::Caller,
-        canonical,
-        engine_requests::engine_access,
-        route::{Access, Call, Route, reads, route},
-        routes,
+        Access, Call, Caller, Route, canonical, engine_requests::engine_access, reads, route, routes,
     },
     logical::{
-        error::ApiError,
+        ApiError,
+        Operation::{self, Read, Update},
+        RequestPath, ResponseBody,
         fields::{NoFields, Seconds, Unparsed},
-        path::RequestPath,
-        request::Operation::{self, Read, Update},
-        response::ResponseBody,
     },
     policy::{Acl, AclDecision, AclRequest, Capability},
-    state::{blocking::blocking_if, mounts::MountTable, transaction::Transaction},
+    state::{MountTable, Transaction, blocking_if},
     token::{self, TokenRecord},
 };
 

@@ -12,15 +12,15 @@ use crate::{
     core::{
         Core,
         cluster_settings::{CORS_PATH, CorsConfig},
-        pipeline::route::{Access, Call, Route, reads, route, writes},
+        pipeline::{Access, Call, Route, reads, route, writes},
     },
     logical::{
-        error::ApiError,
+        ApiError,
+        Operation::{Delete, Read, Update},
+        ResponseBody,
         fields::NoFields,
-        request::Operation::{Delete, Read, Update},
-        response::ResponseBody,
     },
-    state::transaction::Transaction,
+    state::Transaction,
 };
 
 /// The endpoint `sys/config/cors`.

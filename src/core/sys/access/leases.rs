@@ -6,20 +6,17 @@ use serde_json::{Map, Value, json};
 
 use crate::{
     barrier::MountId,
-    core::pipeline::{
-        authorization::Caller,
-        route::{Access, Call, Route, reads, route, writes},
-    },
+    core::pipeline::{Access, Call, Caller, Route, reads, route, writes},
     framework::list_response,
     lease::{self, Lease, path_below, revoke_prefix},
     logical::{
-        error::ApiError,
+        ApiError,
+        Operation::{List, Update},
+        ResponseBody,
         fields::{NoFields, Ttl},
-        request::Operation::{List, Update},
-        response::ResponseBody,
         time::rfc3339,
     },
-    state::transaction::Transaction,
+    state::Transaction,
     token::{self, TokenHash, TokenRecord},
 };
 

@@ -1,10 +1,10 @@
 //! `sys/policies/acl`, `sys/policy` and `sys/policies/password`.
 
 use crate::{
-    core::pipeline::route::{Access, Route, reads, route, writes},
+    core::pipeline::{Access, Route, reads, route, writes},
     logical::{
+        Operation::{Delete, List, Read, Update},
         fields::NoFields,
-        request::Operation::{Delete, List, Read, Update},
     },
     policy::{password_policies, store},
 };

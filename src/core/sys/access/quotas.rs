@@ -4,28 +4,23 @@ use crate::{
     core::{
         Core,
         pipeline::{
-            authorization::{Caller, UncheckedCall},
-            canonical::canonical_path,
-            context::RequestContext,
-            route::{Access, Call, Route, reads, route, writes},
-            routes,
+            Access, Call, Caller, RequestContext, Route, UncheckedCall, canonical::canonical_path, reads,
+            route, routes, writes,
         },
         registry,
     },
     framework::{EngineRequest, MountView},
     logical::{
-        error::ApiError,
+        ApiError,
+        Operation::{Delete, List, Read, Update},
+        Request,
         fields::NoFields,
-        request::{
-            Operation::{Delete, List, Read, Update},
-            Request,
-        },
     },
     quota::{
         ScopeFields, check_name, lease_count,
         rate_limit::{self, RateLimitDecision, RateLimits, rate_limit_error},
     },
-    state::{mounts::MountTable, transaction::Transaction},
+    state::{MountTable, Transaction},
 };
 
 /// The endpoints below `sys/quotas`.

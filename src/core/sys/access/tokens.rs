@@ -10,27 +10,21 @@ use crate::{
     barrier::MountId,
     core::{
         Core,
-        pipeline::{
-            authorization::Caller,
-            route::{Access, Call, Route, reads, route, writes},
-        },
+        pipeline::{Access, Call, Caller, Route, reads, route, writes},
         registry,
     },
     framework::{EngineRequest, MountView, list_response},
     logical::{
-        error::ApiError,
+        ApiError, Logical,
+        Operation::{Delete, List, Read, Update},
+        Request, ResponseBody,
         fields::{NoFields, Ttl},
         record::kind,
-        request::{
-            Operation::{Delete, List, Read, Update},
-            Request,
-        },
-        response::{Logical, ResponseBody},
         time::rfc3339,
     },
     policy,
     secret::SecretString,
-    state::{mounts::LeaseLimits, transaction::Transaction},
+    state::{LeaseLimits, Transaction},
     token::{
         CreateRequest, Creator, RoleFields, TokenHash, TokenRecord, TokenRole, TokenType, Unsealed,
         describe_token, find_by_hash, find_by_token, hash_by_accessor, issue, path_of, renewed_ttl, revoke,

@@ -9,27 +9,21 @@ use super::tokens::TokenField;
 use crate::{
     core::{
         Core,
-        pipeline::{
-            authorization::{Audited, Caller, UncheckedCall},
-            route::{Access, Call, Route, reads, route, writes},
-        },
+        pipeline::{Access, Audited, Call, Caller, Route, UncheckedCall, reads, route, writes},
     },
     lease::{WRAPPING_POLICY, wrapped_path},
     logical::{
-        error::ApiError,
+        ApiError, Auth, Logical,
+        Operation::{self, Read, Update},
+        Request, Response, ResponseBody, WrapInfo,
         fields::AnyFields,
-        go_json,
+        go_json, new_request_id,
         record::record,
-        request::{
-            Operation::{self, Read, Update},
-            Request, new_request_id,
-        },
-        response::{Auth, Logical, Response, ResponseBody, WrapInfo},
         time::rfc3339,
         uuid,
     },
     secret::{SecretBytes, SecretString},
-    state::{mounts::LeaseLimits, transaction::Transaction},
+    state::{LeaseLimits, Transaction},
     token::{self, TokenHash, TokenRecord, TokenRequest, Unsealed},
 };
 
@@ -310,7 +304,7 @@ mod tests {
     use super::*;
     use crate::core::{
         pipeline::{
-            route::Action,
+            Action,
             routes::{self, ENGINE_ROUTES},
         },
         test_replica::{TestNode, cluster, logical, request},

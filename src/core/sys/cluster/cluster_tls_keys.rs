@@ -7,15 +7,15 @@ use serde_json::{Map, Value, json};
 use sha2::{Digest as _, Sha256};
 
 use crate::{
-    core::pipeline::route::{Access, Call, NodeCall, Route, effect, reads, reads_on_leader, route},
+    core::pipeline::{Access, Call, NodeCall, Route, effect, reads, reads_on_leader, route},
     logical::{
-        error::ApiError,
+        ApiError,
+        Operation::{Read, Update},
+        ResponseBody,
         fields::{NoFields, Seconds},
-        request::Operation::{Read, Update},
-        response::ResponseBody,
         time::{go_duration, rfc3339},
     },
-    state::transaction::Transaction,
+    state::Transaction,
 };
 
 /// The endpoints for the TLS keys of the cluster port.

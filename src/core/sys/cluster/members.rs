@@ -8,20 +8,17 @@ use serde_json::{Map, Value, json};
 use crate::{
     core::{
         Core,
-        pipeline::route::{Access, Call, NodeCall, Route, effect, reads, reads_on_leader, route},
+        pipeline::{Access, Call, NodeCall, Route, effect, reads, reads_on_leader, route},
         settings::RAFT,
     },
     logical::{
-        error::ApiError,
+        ApiError,
+        Operation::{Read, Update},
+        Request, ResponseBody,
         fields::{AnyFields, NoFields, Seconds},
-        request::{
-            Operation::{Read, Update},
-            Request,
-        },
-        response::ResponseBody,
         time::{go_duration, go_duration_exact, rfc3339},
     },
-    state::transaction::Transaction,
+    state::Transaction,
 };
 
 const AUTOPILOT_PATH: &str = "sys/storage/raft/autopilot/configuration";

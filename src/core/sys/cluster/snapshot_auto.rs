@@ -20,22 +20,20 @@ use crate::{
     barrier::MountId,
     core::{
         Core,
-        pipeline::route::{Access, Call, Route, reads, route, writes},
+        pipeline::{Access, Call, Route, reads, route, writes},
     },
     framework::list_response,
     logical::{
-        error::ApiError,
+        ApiError,
+        Operation::{Delete, List, Read, Update},
+        Response, ResponseBody,
         fields::{NoFields, Seconds},
+        new_request_id,
         record::record,
-        request::{
-            Operation::{Delete, List, Read, Update},
-            new_request_id,
-        },
-        response::{Response, ResponseBody},
         time::{ZERO_TIME, rfc3339},
     },
     secret::SecretString,
-    state::transaction::Transaction,
+    state::Transaction,
 };
 
 const FOLDER: [&str; 2] = ["core", "snapshot-auto"];

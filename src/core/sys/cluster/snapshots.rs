@@ -9,20 +9,14 @@ use crate::{
         Core,
         node::RestoreRequest,
         pipeline::{
-            authorization::UseLimit,
-            context::{RequestContext, Upload},
-            route::{Access, NodeCall, Route, effect, on_node, route},
-            routes,
+            Access, NodeCall, RequestContext, Route, Upload, UseLimit, effect, on_node, route, routes,
         },
     },
     logical::{
-        error::ApiError,
+        ApiError,
+        Operation::{Read, Update},
+        Request, ResponseBody,
         fields::NoFields,
-        request::{
-            Operation::{Read, Update},
-            Request,
-        },
-        response::ResponseBody,
     },
     secret::{RootKey, SecretString},
 };

@@ -8,16 +8,16 @@ use super::rekey::NonceField;
 use crate::{
     core::{
         node::{BreakGlassChange, BreakGlassRequest},
-        pipeline::route::{Access, Call, NodeCall, Route, effect, reads, route},
+        pipeline::{Access, Call, NodeCall, Route, effect, reads, route},
         sys::status::ShareField,
     },
     logical::{
-        error::ApiError,
+        ApiError,
+        Operation::{Delete, Read, Update},
+        ResponseBody,
         fields::NoFields,
-        request::Operation::{Delete, Read, Update},
-        response::ResponseBody,
     },
-    state::transaction::Transaction,
+    state::Transaction,
 };
 
 /// The endpoints below `sys/break-glass`.

@@ -10,17 +10,17 @@ use crate::{
         Core,
         background::Progress,
         node::KeyStatus,
-        pipeline::route::{Access, Call, Route, reads, route, writes},
+        pipeline::{Access, Call, Route, reads, route, writes},
     },
     logical::{
-        error::ApiError,
+        ApiError,
+        Operation::{Read, Update},
+        ResponseBody,
         fields::{NoFields, Seconds},
         record::record,
-        request::Operation::{Read, Update},
-        response::ResponseBody,
         time::{go_duration, rfc3339},
     },
-    state::transaction::Transaction,
+    state::Transaction,
 };
 
 const PATH: [&str; 2] = ["core", "rotation"];

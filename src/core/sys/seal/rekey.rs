@@ -12,25 +12,18 @@ use crate::{
     core::{
         Core,
         node::{GenerateRootRequest, RekeyRequest, RekeyTarget},
-        pipeline::{
-            context::RequestContext,
-            route::{Access, NodeCall, Route, effect, route},
-            routes,
-        },
+        pipeline::{Access, NodeCall, RequestContext, Route, effect, route, routes},
         sys::status::ShareField,
     },
     logical::{
-        error::ApiError,
+        ApiError,
+        Operation::{self, Delete, Read, Update},
+        Request, ResponseBody,
         fields::NoFields,
         go_json, json,
-        request::{
-            Operation::{self, Delete, Read, Update},
-            Request,
-        },
-        response::ResponseBody,
     },
     secret::SecretString,
-    state::transaction::Transaction,
+    state::Transaction,
 };
 
 /// The endpoints that create new key shares, root tokens and barrier keys, such as `sys/rotate`.

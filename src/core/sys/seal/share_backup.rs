@@ -12,19 +12,16 @@ use crate::{
     barrier::{Barrier, MountId},
     core::{
         node::RekeyTarget,
-        pipeline::route::{Access, Call, Route, reads, route, writes},
+        pipeline::{Access, Call, Route, reads, route, writes},
     },
     logical::{
-        error::ApiError,
+        ApiError,
+        Operation::{Delete, Read},
+        Request, ResponseBody,
         fields::NoFields,
         record::record,
-        request::{
-            Operation::{Delete, Read},
-            Request,
-        },
-        response::ResponseBody,
     },
-    state::transaction::{Transaction, record_key, seal_vault_record, storage_error},
+    state::{Transaction, record_key, seal_vault_record, storage_error},
 };
 
 /// The endpoints for backups of encrypted key shares.

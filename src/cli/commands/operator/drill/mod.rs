@@ -19,14 +19,9 @@ use zeroize::Zeroizing;
 
 use crate::{
     backup::{self, KeyRecords},
-    cli::{
-        Invocation, Outcome,
-        flags::{Flag, Kind},
-        output::{self, Document, Format},
-        session::Session,
-    },
+    cli::{Document, Flag, Format, Invocation, Kind, Outcome, Session, output},
     config::{self, ListenerConfig, ServerConfig, StorageConfig, TlsVersion},
-    logical::timestamp::Timestamp,
+    logical::Timestamp,
 };
 
 /// Flags of `operator drill`, which rehearses a failover and measures it.

@@ -2,10 +2,7 @@
 
 use serde_json::{Map, Value, json};
 
-use crate::cli::flags::{Flag, Kind};
-use crate::cli::output::{self, Document, Format};
-use crate::cli::session::Session;
-use crate::cli::{Invocation, Outcome};
+use crate::cli::{Document, Flag, Format, Invocation, Kind, Outcome, Session, output};
 
 const KEYS: &str = "sys/storage/raft/keys";
 const HOUR_S: u64 = 3_600;

@@ -11,11 +11,7 @@ use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
 
-use crate::cli::confirm::YES;
-use crate::cli::flags::{Flag, Kind};
-use crate::cli::output::{self, Document, Format};
-use crate::cli::session::Session;
-use crate::cli::{Invocation, Outcome, data};
+use crate::cli::{Document, Flag, Format, Invocation, Kind, Outcome, Session, confirm::YES, data, output};
 
 /// Flags of `operator raft join`.
 pub const JOIN_FLAGS: &[Flag] = &[

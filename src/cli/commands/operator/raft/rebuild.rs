@@ -2,11 +2,13 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::cli::flags::{Flag, Kind};
-use crate::cli::output;
-use crate::cli::{Invocation, Outcome};
-use crate::server::CommandError;
-use crate::server::rebuild::{ClusterState, Rebuild, RetryJoinPeer};
+use crate::{
+    cli::{Flag, Invocation, Kind, Outcome, output},
+    server::{
+        CommandError,
+        rebuild::{ClusterState, Rebuild, RetryJoinPeer},
+    },
+};
 
 /// Flags of `operator raft rebuild`.
 pub const FLAGS: &[Flag] = &[

@@ -3,12 +3,14 @@
 use std::path::{Path, PathBuf};
 
 use super::rebuild::describe_answer;
-use crate::cli::flags::{Flag, Kind};
-use crate::cli::output;
-use crate::cli::{Invocation, Outcome};
-use crate::server::CommandError;
-use crate::server::rebuild::ClusterState;
-use crate::server::recover::{Ranking, RecoveryMode, Survivor, SurvivorReport, rank};
+use crate::{
+    cli::{Flag, Invocation, Kind, Outcome, output},
+    server::{
+        CommandError,
+        rebuild::ClusterState,
+        recover::{Ranking, RecoveryMode, Survivor, SurvivorReport, rank},
+    },
+};
 
 /// Flags of `operator raft recover`.
 pub const FLAGS: &[Flag] = &[
@@ -269,8 +271,10 @@ mod tests {
     };
 
     use super::*;
-    use crate::cli::{Environment, Ui, run};
-    use crate::seal::{InitParams, init};
+    use crate::{
+        cli::{Environment, Ui, run},
+        seal::{InitParams, init},
+    };
 
     fn wait_for(start: impl FnOnce(Done)) {
         let (sent, done) = mpsc::channel();

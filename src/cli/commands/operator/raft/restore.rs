@@ -20,12 +20,7 @@ use super::{
 use crate::{
     api::SNAPSHOT_ROOT_HEADER,
     backup::read_meta,
-    cli::{
-        Invocation, Outcome, RequestMode,
-        confirm::YES,
-        flags::{Flag, Kind},
-        session::Session,
-    },
+    cli::{Flag, Invocation, Kind, Outcome, RequestMode, Session, confirm::YES},
     logical::time::rfc3339,
 };
 

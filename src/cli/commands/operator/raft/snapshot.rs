@@ -15,14 +15,7 @@ use super::expect_arg_count;
 use crate::{
     backup::{self, Backup, BackupError, Contents, KeyRecords},
     barrier::Barrier,
-    cli::{
-        Invocation, Outcome,
-        flags::{Flag, Kind},
-        output::{self, Document, Format},
-        request_error::RequestError,
-        session::Session,
-        ui::Ui,
-    },
+    cli::{Document, Flag, Format, Invocation, Kind, Outcome, RequestError, Session, Ui, output},
     logical::{record::kind, time::rfc3339},
     seal::{SealConfig, Share},
     secret::RootKey,
