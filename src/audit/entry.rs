@@ -13,8 +13,8 @@ use sha2::{Digest as _, Sha256};
 use super::{AuditContext, settings::DeviceConfig};
 use crate::{
     logical::{
-        ApiError, Auth, Logical, Request, ResponseBody, WrapInfo, json, map_to_text, text_to_map,
-        time::rfc3339, uuid,
+        ApiError, Auth, HandlerResult, Logical, Request, ResponseBody, WrapInfo, json, map_to_text,
+        text_to_map, time::rfc3339, uuid,
     },
     secret::SecretString,
     state::{MountEntry, PLUGIN_VERSION},
@@ -405,7 +405,7 @@ impl EntryFormatter<'_> {
         shared: &SharedText,
         context: &AuditContext,
         request: &Request,
-        result: &Result<ResponseBody, ApiError>,
+        result: &HandlerResult,
         issued: Option<&TokenRecord>,
     ) -> String {
         let token = result.as_ref().ok().and_then(ResponseBody::token).map(|auth| {

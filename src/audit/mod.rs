@@ -38,7 +38,7 @@ pub use settings::{AUDIT_PATH, AuditTable};
 pub use crate::config::AuditDeviceKind as DeviceKind;
 
 use crate::{
-    logical::{ApiError, Request, ResponseBody},
+    logical::{ApiError, HandlerResult, Request, ResponseBody},
     secret::SecretString,
     state::{MountEntry, MountTable},
     token::TokenRecord,
@@ -286,7 +286,7 @@ impl Broker {
         &self,
         request: &Request,
         audit: &RequestAudit,
-        result: &Result<ResponseBody, ApiError>,
+        result: &HandlerResult,
         find_token: impl FnOnce(&SecretString) -> Option<Arc<TokenRecord>>,
     ) {
         let (recorded, index) = {

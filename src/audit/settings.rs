@@ -12,7 +12,7 @@ use super::{AllowedDevices, DeviceKind, chain::ChainHead, entry::Salt, file, sin
 use crate::{
     barrier::MountId,
     logical::{
-        ApiError, Request, ResponseBody,
+        ApiError, HandlerResult, Request, ResponseBody,
         fields::{Pairs, parse_bool},
         record::record,
         segments,
@@ -185,7 +185,7 @@ struct SentHead {
 }
 
 /// Responds with the enabled devices.
-pub(crate) fn list_devices(txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+pub(crate) fn list_devices(txn: &mut Transaction) -> HandlerResult {
     let table = AuditTable::load(txn)?;
     let devices = table.devices.iter().map(|device| (device.path.clone(), device.to_json()));
     Ok(ResponseBody::data_and_top_level(devices.collect()))
@@ -197,7 +197,7 @@ pub(crate) fn enable_device(
     fields: DeviceFields,
     allowed: &AllowedDevices,
     txn: &mut Transaction,
-) -> Result<ResponseBody, ApiError> {
+) -> HandlerResult {
     let mut table = AuditTable::load(txn)?;
     let device = new_device(format!("{name}/"), fields, &table, allowed)?;
     let at = table.devices.partition_point(|other| other.path < device.path);
@@ -207,7 +207,7 @@ pub(crate) fn enable_device(
 }
 
 /// Disables a device, and keeps what is needed to verify its files.
-pub(crate) fn disable_device(name: &str, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+pub(crate) fn disable_device(name: &str, txn: &mut Transaction) -> HandlerResult {
     let (mut table, path) = (AuditTable::load(txn)?, format!("{name}/"));
     if let Some(at) = table.devices.iter().position(|device| device.path == path) {
         let device = table.devices.remove(at);
@@ -361,7 +361,7 @@ fn check_mode(mode: &str) -> Result<(), ApiError> {
 }
 
 /// Handles requests to `sys/audit-hash/<path>`, which hash a value as the device does.
-pub(crate) fn hash(name: &str, fields: HashFields, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+pub(crate) fn hash(name: &str, fields: HashFields, txn: &mut Transaction) -> HandlerResult {
     let table = AuditTable::load(txn)?;
     let device = table.at(&format!("{name}/")).ok_or_else(|| unknown_device(name))?;
     let input = fields.input.ok_or_else(|| ApiError::invalid("the \"input\" parameter is empty"))?;
@@ -372,7 +372,7 @@ pub(crate) fn hash(name: &str, fields: HashFields, txn: &mut Transaction) -> Res
 /// Handles requests to `sys/audit-key/<path>`: the keys and MACs that `audit verify` needs.
 ///
 /// The field `disabled` has the same data for all earlier devices with this path, the oldest first.
-pub(crate) fn read_key(name: &str, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+pub(crate) fn read_key(name: &str, txn: &mut Transaction) -> HandlerResult {
     let path = format!("{name}/");
     let mut disabled = Vec::new();
     for id in txn.list(MountId::VAULT, &[DISABLED])? {
@@ -441,11 +441,7 @@ fn load_heads(id: &str, node: &str, txn: &mut Transaction) -> Result<Vec<ChainHe
 }
 
 /// Responds with a recorded header, or with all of them if `name` is empty.
-pub(crate) fn read_headers(
-    name: &str,
-    request: &Request,
-    txn: &mut Transaction,
-) -> Result<ResponseBody, ApiError> {
+pub(crate) fn read_headers(name: &str, request: &Request, txn: &mut Transaction) -> HandlerResult {
     let table = AuditTable::load(txn)?;
     let to_json = |(name, hmac): (&str, bool)| (name.to_owned(), json!({ "hmac": hmac }));
     if name.is_empty() {
@@ -460,11 +456,7 @@ pub(crate) fn read_headers(
 }
 
 /// Makes the audit devices record a header.
-pub(crate) fn write_header(
-    name: &str,
-    fields: HeaderFields,
-    txn: &mut Transaction,
-) -> Result<ResponseBody, ApiError> {
+pub(crate) fn write_header(name: &str, fields: HeaderFields, txn: &mut Transaction) -> HandlerResult {
     // Entries contain the token in another field.
     let secret = ["x-vault-token", "authorization", "cookie"].contains(&name);
     let plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
@@ -481,7 +473,7 @@ pub(crate) fn write_header(
 }
 
 /// Stops recording a header.
-pub(crate) fn delete_header(name: &str, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+pub(crate) fn delete_header(name: &str, txn: &mut Transaction) -> HandlerResult {
     let mut table = AuditTable::load(txn)?;
     if table.headers.remove(name).is_some() {
         table.store(txn)?;
@@ -490,7 +482,7 @@ pub(crate) fn delete_header(name: &str, txn: &mut Transaction) -> Result<Respons
 }
 
 /// Stores the newest MACs of a node's audit devices, with which `audit verify` finds changes.
-pub(crate) fn save_heads(fields: HeadsFields, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+pub(crate) fn save_heads(fields: HeadsFields, txn: &mut Transaction) -> HandlerResult {
     let node = fields.node;
     let malformed = |_| ApiError::invalid("invalid chain heads");
     for sent in &fields.heads {

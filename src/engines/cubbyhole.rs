@@ -9,7 +9,7 @@ use crate::{
         writes,
     },
     logical::{
-        ApiError,
+        ApiError, HandlerResult,
         Operation::{self, Delete, List, Read, Update},
         ResponseBody,
         fields::AnyFields,
@@ -45,7 +45,7 @@ fn exists(request: &EngineRequest<'_>, view: &mut MountView) -> Result<bool, Api
 }
 
 /// The view has only the secrets of the client's token.
-fn handle(request: &EngineRequest<'_>, _: AnyFields, view: &mut MountView) -> Result<ResponseBody, ApiError> {
+fn handle(request: &EngineRequest<'_>, _: AnyFields, view: &mut MountView) -> HandlerResult {
     if !request.caller.is_some_and(|token| token.token_type == TokenType::Service) {
         return Err(ApiError::invalid(
             "cubbyhole operations are only supported by \"service\" or enterprise type tokens",

@@ -10,7 +10,7 @@ use serde_json::Map;
 use crate::{
     framework::{Access, Description, Engine, EngineRequest, MountView, reads, route, writes},
     logical::{
-        ApiError,
+        ApiError, HandlerResult,
         Operation::{Read, Update},
         ResponseBody,
         fields::Ttl,
@@ -65,11 +65,7 @@ impl Engine for Invitations {
     }
 }
 
-fn invite(
-    request: &EngineRequest<'_>,
-    fields: InviteFields,
-    view: &mut MountView,
-) -> Result<ResponseBody, ApiError> {
+fn invite(request: &EngineRequest<'_>, fields: InviteFields, view: &mut MountView) -> HandlerResult {
     let ttl_s = fields.ttl.map_or(3_600, |ttl| ttl.0).min(request.limits.max_s);
     let (code, expires_ms) = (uuid::random(), view.now_ms() + ttl_s * 1_000);
     let path = ["code", &record_name(request, &code)?];
@@ -78,11 +74,7 @@ fn invite(
     Ok(ResponseBody::data(Map::from_iter([("code".to_owned(), code.into())])))
 }
 
-fn check(
-    request: &EngineRequest<'_>,
-    fields: CheckFields,
-    view: &mut MountView,
-) -> Result<ResponseBody, ApiError> {
+fn check(request: &EngineRequest<'_>, fields: CheckFields, view: &mut MountView) -> HandlerResult {
     let found = view.get::<Invitation>(&["code", &record_name(request, fields.code.expose())?])?;
     // A task can run late, so the handler checks the time, too.
     let valid = found.is_some_and(|invitation| invitation.expires_ms > view.now_ms());

@@ -10,7 +10,7 @@ use crate::{
         writes,
     },
     logical::{
-        ApiError, Logical,
+        ApiError, HandlerResult, Logical,
         Operation::{self, Delete, List, Read, Update},
         ResponseBody,
         fields::AnyFields,
@@ -58,7 +58,7 @@ fn exists(request: &EngineRequest<'_>, view: &mut MountView) -> Result<bool, Api
     Ok(!path.is_empty() && view.get_bytes(&path, kind::KV1)?.is_some())
 }
 
-fn handle(request: &EngineRequest<'_>, _: AnyFields, view: &mut MountView) -> Result<ResponseBody, ApiError> {
+fn handle(request: &EngineRequest<'_>, _: AnyFields, view: &mut MountView) -> HandlerResult {
     let path: Vec<&str> = segments(request.path).collect();
     match request.operation() {
         Operation::List => list_response(view.list_page(&path, &request.original.page()?)?),
@@ -86,7 +86,7 @@ fn handle(request: &EngineRequest<'_>, _: AnyFields, view: &mut MountView) -> Re
     }
 }
 
-fn read(request: &EngineRequest<'_>, path: &[&str], view: &mut MountView) -> Result<ResponseBody, ApiError> {
+fn read(request: &EngineRequest<'_>, path: &[&str], view: &mut MountView) -> HandlerResult {
     let bytes = view.get_bytes(path, kind::KV1)?.ok_or(ApiError::NotFound)?;
     let text =
         std::str::from_utf8(&bytes).map_err(|error| ApiError::internal("reading a stored secret", &error))?;

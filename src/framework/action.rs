@@ -5,7 +5,7 @@ use super::{
     route::{self, Handler, Route},
 };
 use crate::{
-    logical::{ApiError, ResponseBody, fields::RequestFields},
+    logical::{ApiError, HandlerResult, ResponseBody, fields::RequestFields},
     state::Preparation,
 };
 
@@ -33,14 +33,14 @@ pub struct EngineAction {
 /// It sees every write that was acknowledged before. If it writes nevertheless, that run is
 /// discarded, and the request runs again on the leader.
 pub fn reads<F: RequestFields>(
-    handler: impl Fn(&EngineRequest<'_>, F, &mut MountView) -> Result<ResponseBody, ApiError> + Sync + 'static,
+    handler: impl Fn(&EngineRequest<'_>, F, &mut MountView) -> HandlerResult + Sync + 'static,
 ) -> Handler<EngineAction> {
     Handler::new::<F>(EngineAction { writes: false, run: step(handler), prepare: None, exists: None })
 }
 
 /// Declares a handler that runs on the leader. Its writes take effect together, and at most once.
 pub fn writes<F: RequestFields>(
-    handler: impl Fn(&EngineRequest<'_>, F, &mut MountView) -> Result<ResponseBody, ApiError> + Sync + 'static,
+    handler: impl Fn(&EngineRequest<'_>, F, &mut MountView) -> HandlerResult + Sync + 'static,
 ) -> Handler<EngineAction> {
     Handler::new::<F>(EngineAction { writes: true, run: step(handler), prepare: None, exists: None })
 }
@@ -87,11 +87,7 @@ impl EngineRoute {
 ///
 /// # Errors
 /// If there is no such route, and the errors of its handler.
-pub fn dispatch(
-    routes: &[EngineRoute],
-    request: &EngineRequest<'_>,
-    view: &mut MountView,
-) -> Result<ResponseBody, ApiError> {
+pub fn dispatch(routes: &[EngineRoute], request: &EngineRequest<'_>, view: &mut MountView) -> HandlerResult {
     let route = route::find(routes, request.path, request.operation())?;
     let request = EngineRequest { route: route.path, ..*request };
     if let Some(prepare) = route.action.prepare {

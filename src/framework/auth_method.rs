@@ -2,7 +2,7 @@
 
 use super::{Engine, EngineRequest, MountView};
 use crate::{
-    logical::{ApiError, Logical, ResponseBody},
+    logical::{ApiError, HandlerResult, Logical, ResponseBody},
     token::{self, TokenRecord, TokenRequest},
 };
 
@@ -44,7 +44,7 @@ pub fn login_response(
     login: &EngineRequest<'_>,
     mut token: TokenRequest,
     view: &mut MountView,
-) -> Result<ResponseBody, ApiError> {
+) -> HandlerResult {
     let mount = login.mount.path.trim_start_matches("auth/").trim_end_matches('/').replace('/', "-");
     let name = format!("{mount}-{}", token.display_name);
     token.display_name = name.strip_suffix('-').unwrap_or(&name).to_owned();

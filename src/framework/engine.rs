@@ -5,7 +5,7 @@ use serde::Serialize;
 use super::{EngineRoute, MountView, dispatch, route};
 use crate::{
     config::LockoutConfig,
-    logical::{ApiError, Operation, Request, ResponseBody},
+    logical::{ApiError, HandlerResult, Operation, Request, ResponseBody},
     secret::{SecretBytes, SecretString},
     state::{LeaseLimits, ListEntry, MountEntry},
     token::{TokenHash, TokenRecord, Unsealed, token_hash},
@@ -36,7 +36,7 @@ pub trait Engine: Sync {
     ///
     /// # Errors
     /// The error for the client.
-    fn handle(&self, request: &EngineRequest<'_>, view: &mut MountView) -> Result<ResponseBody, ApiError> {
+    fn handle(&self, request: &EngineRequest<'_>, view: &mut MountView) -> HandlerResult {
         dispatch(&self.description().routes, request, view)
     }
 
@@ -160,7 +160,7 @@ pub fn to_json_bytes(value: &impl Serialize) -> SecretBytes {
 }
 
 /// Returns the response to a listing of a folder. Names of folders end in a slash.
-pub fn list_response(names: Vec<ListEntry>) -> Result<ResponseBody, ApiError> {
+pub fn list_response(names: Vec<ListEntry>) -> HandlerResult {
     let mut keys: Vec<String> = names
         .into_iter()
         .map(|ListEntry { name, folder }| if folder { format!("{name}/") } else { name })

@@ -19,7 +19,7 @@ use super::{
 };
 use crate::{
     barrier::MountId,
-    logical::{ApiError, ResponseBody},
+    logical::{ApiError, HandlerResult, ResponseBody},
     state::{MountTable, Transaction, storage_error},
 };
 
@@ -260,7 +260,7 @@ pub(crate) fn find(id: &str, txn: &mut Transaction) -> Result<Option<Lease>, Api
 }
 
 /// Handles `sys/leases/revoke-prefix`: revokes a lease, or all leases below a prefix.
-pub(crate) fn revoke_prefix(prefix: &str, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+pub(crate) fn revoke_prefix(prefix: &str, txn: &mut Transaction) -> HandlerResult {
     if prefix.is_empty() {
         return Err(ApiError::invalid("missing prefix after revoke-prefix/"));
     }

@@ -28,8 +28,8 @@ pub use self::{
     path::{RequestPath, RequestPathError, segments},
     request::{Operation, Request, new_request_id, not_enough_memory, parse_body, parse_query},
     response::{
-        Auth, Download, HealthState, KvVersion, Logical, Response, ResponseBody, WrapInfo, map_to_text,
-        text_to_map,
+        Auth, Download, HandlerResult, HealthState, KvVersion, Logical, Response, ResponseBody, WrapInfo,
+        map_to_text, text_to_map,
     },
     timestamp::Timestamp,
 };

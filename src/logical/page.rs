@@ -3,7 +3,7 @@
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::{ApiError, Operation, Request, ResponseBody};
+use super::{ApiError, HandlerResult, Operation, Request, ResponseBody};
 
 /// The part of a sorted list that a client asks for. The default is the whole list.
 #[derive(Default)]
@@ -28,7 +28,7 @@ impl Page {
     ///
     /// # Errors
     /// [`ApiError::NotFound`] if no key is left, as for an empty folder.
-    pub fn select(&self, mut body: ResponseBody) -> Result<ResponseBody, ApiError> {
+    pub fn select(&self, mut body: ResponseBody) -> HandlerResult {
         if self.after.is_empty() && self.limit.is_none() {
             return Ok(body);
         }

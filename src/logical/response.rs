@@ -25,8 +25,11 @@ pub struct Response {
     /// The id of the request. Clients see it as a UUID.
     pub id: RequestId,
     /// The body of a successful response, or the error.
-    pub result: Result<ResponseBody, ApiError>,
+    pub result: HandlerResult,
 }
+
+/// What the handler of a request returns: the body of the response, or the error for the client.
+pub type HandlerResult = Result<ResponseBody, ApiError>;
 
 /// The body of a successful response.
 #[derive(Clone)]
@@ -445,7 +448,7 @@ fn encode_body(body: &ResponseBody) -> WireBody {
     }
 }
 
-fn decode_body(body: WireBody) -> Result<ResponseBody, ApiError> {
+fn decode_body(body: WireBody) -> HandlerResult {
     let logical = |logical: WireLogical| -> Result<Logical, ApiError> {
         Ok(Logical {
             data: logical.data.map(|text| text_to_map(text.expose())).transpose()?,
@@ -488,7 +491,7 @@ pub fn text_to_map(text: &str) -> Result<Map<String, Value>, ApiError> {
 mod tests {
     use super::*;
 
-    fn round_trip(result: Result<ResponseBody, ApiError>) {
+    fn round_trip(result: HandlerResult) {
         let response = Response { id: RequestId([7; 16]), result };
         assert_eq!(Response::decode(&response.encode(1).unwrap()), Ok(response));
     }

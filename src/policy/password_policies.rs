@@ -14,7 +14,7 @@ use zeroize::Zeroizing;
 use crate::{
     barrier::MountId,
     config::hcl,
-    logical::{ApiError, Request, ResponseBody, record::record},
+    logical::{ApiError, HandlerResult, Request, ResponseBody, record::record},
     secret::fill_random,
     state::{Transaction, blocking_if},
 };
@@ -193,13 +193,13 @@ pub(crate) struct PolicyFields {
 }
 
 /// Responds with the names of the password policies.
-pub(crate) fn list(request: &Request, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+pub(crate) fn list(request: &Request, txn: &mut Transaction) -> HandlerResult {
     let names = txn.list_page(MountId::VAULT, &["password-policy"], &request.page()?)?;
     ResponseBody::keys(names.into_iter().map(|name| name.name).collect())
 }
 
 /// Responds with the text of a policy, or at `<name>/generate` with a new password.
-pub(crate) fn read(request: &Request, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+pub(crate) fn read(request: &Request, txn: &mut Transaction) -> HandlerResult {
     let (name, generate) = name_of(request)?;
     let text = load(name, txn)?.ok_or(ApiError::NotFound)?;
     let (field, value) = if generate {
@@ -214,11 +214,7 @@ pub(crate) fn read(request: &Request, txn: &mut Transaction) -> Result<ResponseB
 }
 
 /// Stores a password policy.
-pub(crate) fn write(
-    request: &Request,
-    fields: PolicyFields,
-    txn: &mut Transaction,
-) -> Result<ResponseBody, ApiError> {
+pub(crate) fn write(request: &Request, fields: PolicyFields, txn: &mut Transaction) -> HandlerResult {
     let ((name, _), text) = (name_of(request)?, fields.policy);
     if text.is_empty() {
         return Err(ApiError::invalid("missing policy"));
@@ -232,7 +228,7 @@ pub(crate) fn write(
 }
 
 /// Deletes a password policy.
-pub(crate) fn delete(request: &Request, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+pub(crate) fn delete(request: &Request, txn: &mut Transaction) -> HandlerResult {
     let (name, _) = name_of(request)?;
     if load(name, txn)?.is_some() {
         txn.delete(MountId::VAULT, &["password-policy", name])?;

@@ -9,7 +9,7 @@ use serde_json::{Map, Value};
 use super::{builtin, cache::EPOCH_PATH, parse::Policy};
 use crate::{
     barrier::MountId,
-    logical::{ApiError, Request, ResponseBody, record::record},
+    logical::{ApiError, HandlerResult, Request, ResponseBody, record::record},
     state::Transaction,
 };
 
@@ -79,7 +79,7 @@ fn name_of(request: &Request) -> &str {
 }
 
 /// Responds with the text of an ACL policy.
-pub(crate) fn read(request: &Request, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+pub(crate) fn read(request: &Request, txn: &mut Transaction) -> HandlerResult {
     let (name, old) = (name_of(request), is_old(request));
     let text = text(name, txn)?.ok_or(ApiError::NotFound)?;
     let field = if old { "rules" } else { "policy" };
@@ -89,7 +89,7 @@ pub(crate) fn read(request: &Request, txn: &mut Transaction) -> Result<ResponseB
 }
 
 /// Responds with the names of the ACL policies.
-pub(crate) fn list(request: &Request, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+pub(crate) fn list(request: &Request, txn: &mut Transaction) -> HandlerResult {
     let mut names: Vec<String> = txn
         .list_page(MountId::VAULT, &["policy"], &request.page()?)?
         .into_iter()
@@ -107,11 +107,7 @@ pub(crate) fn list(request: &Request, txn: &mut Transaction) -> Result<ResponseB
 }
 
 /// Stores an ACL policy.
-pub(crate) fn write(
-    request: &Request,
-    fields: PolicyFields,
-    txn: &mut Transaction,
-) -> Result<ResponseBody, ApiError> {
+pub(crate) fn write(request: &Request, fields: PolicyFields, txn: &mut Transaction) -> HandlerResult {
     let name = name_of(request);
     if matches!(name, ROOT | RESPONSE_WRAPPING | CONTROL_GROUP) {
         return Err(ApiError::invalid(format!("cannot update \"{name}\" policy")));
@@ -137,7 +133,7 @@ pub(crate) fn write(
 }
 
 /// Deletes an ACL policy.
-pub(crate) fn delete(request: &Request, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+pub(crate) fn delete(request: &Request, txn: &mut Transaction) -> HandlerResult {
     let name = name_of(request);
     match name {
         ROOT | RESPONSE_WRAPPING => {

@@ -22,7 +22,7 @@ use super::{
 };
 use crate::{
     barrier::MountId,
-    logical::{ApiError, ResponseBody, record::record},
+    logical::{ApiError, HandlerResult, ResponseBody, record::record},
     secret::random_array,
     state::{MountTable, Transaction, record_key},
     token::{TokenHash, TokenRecord, TokenType},
@@ -217,19 +217,19 @@ fn find(name: &str, txn: &mut Transaction) -> Result<(LeaseQuotas, Option<usize>
 }
 
 /// Responds with the names of the lease count quotas.
-pub(crate) fn list(txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+pub(crate) fn list(txn: &mut Transaction) -> HandlerResult {
     let quotas = LeaseQuotas::load(txn)?.into_iter().flat_map(|all| all.quotas);
     ResponseBody::keys(quotas.map(|quota| quota.name).collect())
 }
 
 /// Responds with a lease count quota and its count.
-pub(crate) fn read(name: &str, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+pub(crate) fn read(name: &str, txn: &mut Transaction) -> HandlerResult {
     let (all, found) = find(name, txn)?;
     quota_response(&all.quotas[found.ok_or(ApiError::NotFound)?], all.up_to_date, txn)
 }
 
 /// Deletes a lease count quota.
-pub(crate) fn delete(name: &str, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+pub(crate) fn delete(name: &str, txn: &mut Transaction) -> HandlerResult {
     if let (mut all, Some(at)) = find(name, txn)? {
         all.quotas.remove(at);
         all.up_to_date = false;
@@ -245,7 +245,7 @@ pub(crate) fn write(
     scope: &ScopeFields,
     mounts: &MountTable,
     txn: &mut Transaction,
-) -> Result<ResponseBody, ApiError> {
+) -> HandlerResult {
     let (mut all, found) = find(name, txn)?;
     if max_leases == 0 {
         return Err(ApiError::invalid("'max_leases' is invalid: it must be positive"));
@@ -273,7 +273,7 @@ pub(crate) fn write(
     Ok(ResponseBody::NoContent)
 }
 
-fn quota_response(quota: &LeaseQuota, up_to_date: bool, txn: &Transaction) -> Result<ResponseBody, ApiError> {
+fn quota_response(quota: &LeaseQuota, up_to_date: bool, txn: &Transaction) -> HandlerResult {
     let response = json!({
         "counter": count(quota.id, txn)?,
         "inheritable": quota.scope.path().is_empty(),

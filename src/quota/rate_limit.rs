@@ -16,7 +16,7 @@ use super::{
 };
 use crate::{
     logical::{
-        ApiError, Operation, Request, ResponseBody,
+        ApiError, HandlerResult, Operation, Request, ResponseBody,
         client_address::ip,
         fields::{Seconds, parse_value},
         record::record,
@@ -258,12 +258,12 @@ pub(crate) struct ConfigFields {
 const EXEMPT_FIELDS: [&str; 2] = ["rate_limit_exempt_paths", "absolute_rate_limit_exempt_paths"];
 
 /// Responds with the names of the rate limit quotas.
-pub(crate) fn list(txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+pub(crate) fn list(txn: &mut Transaction) -> HandlerResult {
     ResponseBody::keys(RateLimits::load(txn)?.quotas.into_iter().map(|quota| quota.name).collect())
 }
 
 /// Responds with a rate limit quota.
-pub(crate) fn read(name: &str, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+pub(crate) fn read(name: &str, txn: &mut Transaction) -> HandlerResult {
     let limits = RateLimits::load(txn)?;
     match limits.quotas.iter().find(|quota| quota.name == name).ok_or(ApiError::NotFound)?.to_json() {
         Value::Object(body) => Ok(ResponseBody::data(body)),
@@ -272,7 +272,7 @@ pub(crate) fn read(name: &str, txn: &mut Transaction) -> Result<ResponseBody, Ap
 }
 
 /// Deletes a rate limit quota.
-pub(crate) fn delete(name: &str, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+pub(crate) fn delete(name: &str, txn: &mut Transaction) -> HandlerResult {
     let mut limits = RateLimits::load(txn)?;
     if let Some(at) = limits.quotas.iter().position(|quota| quota.name == name) {
         limits.quotas.remove(at);
@@ -288,7 +288,7 @@ pub(crate) fn write(
     scope: &ScopeFields,
     mounts: &MountTable,
     txn: &mut Transaction,
-) -> Result<ResponseBody, ApiError> {
+) -> HandlerResult {
     let mut limits = RateLimits::load(txn)?;
     let found = limits.quotas.iter().position(|quota| quota.name == name);
     let quota = parse_quota(name, fields, scope, mounts)?;
@@ -348,7 +348,7 @@ pub(crate) fn too_many_quotas() -> ApiError {
 }
 
 /// Responds with the settings of all rate limit quotas.
-pub(crate) fn read_config(txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+pub(crate) fn read_config(txn: &mut Transaction) -> HandlerResult {
     let limits = RateLimits::load(txn)?;
     let [relative, absolute] = limits.exempt;
     Ok(ResponseBody::data(Map::from_iter([
@@ -363,7 +363,7 @@ pub(crate) fn read_config(txn: &mut Transaction) -> Result<ResponseBody, ApiErro
 ///
 /// Fields that the request does not have keep their values. Otherwise, a request that only enables
 /// audit logging would remove the exemption for unsealing.
-pub(crate) fn write_config(fields: ConfigFields, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+pub(crate) fn write_config(fields: ConfigFields, txn: &mut Transaction) -> HandlerResult {
     let mut limits = RateLimits::load(txn)?;
     limits.audit = fields.enable_rate_limit_audit_logging.unwrap_or(limits.audit);
     limits.headers = fields.enable_rate_limit_response_headers.unwrap_or(limits.headers);

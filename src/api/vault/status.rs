@@ -2,10 +2,10 @@
 
 use http::StatusCode;
 
-use crate::logical::{ApiError, HealthState, ResponseBody};
+use crate::logical::{ApiError, HandlerResult, HealthState, ResponseBody};
 
 /// Returns the HTTP status code for the result of a request.
-pub fn status(result: &Result<ResponseBody, ApiError>) -> StatusCode {
+pub fn status(result: &HandlerResult) -> StatusCode {
     match result {
         Ok(answer) => of_answer(answer),
         Err(error) => of_error(error),

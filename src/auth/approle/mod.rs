@@ -18,7 +18,7 @@ use crate::{
         login_response, reads, route, writes,
     },
     logical::{
-        ApiError,
+        ApiError, HandlerResult,
         Operation::{Delete, List, Read, Update},
         ResponseBody,
         client_address::{matches_cidrs, without_host_masks},
@@ -151,11 +151,7 @@ impl AuthMethod for AppRole {
     }
 }
 
-fn login(
-    request: &EngineRequest<'_>,
-    fields: LoginFields,
-    view: &mut MountView,
-) -> Result<ResponseBody, ApiError> {
+fn login(request: &EngineRequest<'_>, fields: LoginFields, view: &mut MountView) -> HandlerResult {
     let role_id = fields.role_id.trim();
     if role_id.is_empty() {
         return Err(ApiError::invalid("missing role_id"));
@@ -209,7 +205,7 @@ fn check_secret_id(
     Ok(found)
 }
 
-fn tidy(_request: &EngineRequest<'_>, _: NoFields, _view: &mut MountView) -> Result<ResponseBody, ApiError> {
+fn tidy(_request: &EngineRequest<'_>, _: NoFields, _view: &mut MountView) -> HandlerResult {
     Ok(ResponseBody::NoContent.with_warnings(vec![
         "Nothing to tidy: a secret ID and its accessor are written and removed together.".to_owned(),
     ]))

@@ -9,7 +9,7 @@ use crate::{
     auth::userpass::canonical_username,
     framework::{EngineRequest, MountView, TokenFields, TokenParams, check_cidrs, list_response, lockout},
     logical::{
-        ApiError, ResponseBody,
+        ApiError, HandlerResult, ResponseBody,
         fields::{self, AnyFields, NoFields, Ttl},
         new_request_id,
         record::record,
@@ -232,20 +232,12 @@ fn index_name(role_id: &str, request: &EngineRequest<'_>) -> Result<String, ApiE
 }
 
 /// Lists the names of the roles.
-pub(super) fn list(
-    request: &EngineRequest<'_>,
-    _: NoFields,
-    view: &mut MountView,
-) -> Result<ResponseBody, ApiError> {
+pub(super) fn list(request: &EngineRequest<'_>, _: NoFields, view: &mut MountView) -> HandlerResult {
     list_response(view.list_page(&["role"], &request.original.page()?)?)
 }
 
 /// Returns the settings of a role.
-pub(super) fn read(
-    request: &EngineRequest<'_>,
-    _: NoFields,
-    view: &mut MountView,
-) -> Result<ResponseBody, ApiError> {
+pub(super) fn read(request: &EngineRequest<'_>, _: NoFields, view: &mut MountView) -> HandlerResult {
     find(request, view)?.map(|role| ResponseBody::data(role.to_json())).ok_or(ApiError::NotFound)
 }
 
@@ -254,7 +246,7 @@ pub(super) fn write(
     request: &EngineRequest<'_>,
     (settings, RoleIdField { role_id }): ((RoleFields, TokenFields), RoleIdField),
     view: &mut MountView,
-) -> Result<ResponseBody, ApiError> {
+) -> HandlerResult {
     let found = find(request, view)?;
     let is_new = found.is_none();
     let mut role = found.unwrap_or_else(|| Role::new(request.param("role_name")));
@@ -276,11 +268,7 @@ pub(super) fn write(
 }
 
 /// Deletes a role, its role ID and its secret IDs.
-pub(super) fn delete(
-    request: &EngineRequest<'_>,
-    _: NoFields,
-    view: &mut MountView,
-) -> Result<ResponseBody, ApiError> {
+pub(super) fn delete(request: &EngineRequest<'_>, _: NoFields, view: &mut MountView) -> HandlerResult {
     let Some(role) = find(request, view)? else { return Ok(ResponseBody::NoContent) };
     view.delete(&["role", &role.name])?;
     view.delete(&["role-id", &index_name(&role.role_id, request)?])?;
@@ -291,11 +279,7 @@ pub(super) fn delete(
 }
 
 /// Returns the role ID of a role.
-pub(super) fn read_role_id(
-    request: &EngineRequest<'_>,
-    _: NoFields,
-    view: &mut MountView,
-) -> Result<ResponseBody, ApiError> {
+pub(super) fn read_role_id(request: &EngineRequest<'_>, _: NoFields, view: &mut MountView) -> HandlerResult {
     let role = find(request, view)?.ok_or(ApiError::NotFound)?;
     Ok(ResponseBody::data(Map::from_iter([("role_id".to_owned(), role.role_id.into())])))
 }
@@ -305,7 +289,7 @@ pub(super) fn write_role_id(
     request: &EngineRequest<'_>,
     RoleIdField { role_id: id }: RoleIdField,
     view: &mut MountView,
-) -> Result<ResponseBody, ApiError> {
+) -> HandlerResult {
     let mut role = role_in_path(request, view)?;
     if id.is_empty() {
         return Err(ApiError::invalid("missing role_id"));
@@ -327,11 +311,7 @@ fn field(request: &EngineRequest<'_>) -> Result<(&'static str, &'static str), Ap
 }
 
 /// Handles `role/<name>/<field>`: returns one setting of a role.
-pub(super) fn read_field(
-    request: &EngineRequest<'_>,
-    _: NoFields,
-    view: &mut MountView,
-) -> Result<ResponseBody, ApiError> {
+pub(super) fn read_field(request: &EngineRequest<'_>, _: NoFields, view: &mut MountView) -> HandlerResult {
     let (field, json_name) = field(request)?;
     let role = find(request, view)?.ok_or(ApiError::NotFound)?;
     let value = role.to_json().remove(json_name).unwrap_or_default();
@@ -340,11 +320,7 @@ pub(super) fn read_field(
 }
 
 /// Handles `role/<name>/<field>`: changes one setting of a role.
-pub(super) fn write_field(
-    request: &EngineRequest<'_>,
-    _: AnyFields,
-    view: &mut MountView,
-) -> Result<ResponseBody, ApiError> {
+pub(super) fn write_field(request: &EngineRequest<'_>, _: AnyFields, view: &mut MountView) -> HandlerResult {
     let (field, _) = field(request)?;
     let mut role = role_in_path(request, view)?;
     let path_name = request.param("field").replace('-', "_");
@@ -363,11 +339,7 @@ pub(super) fn write_field(
 }
 
 /// Handles `role/<name>/<field>`: sets one setting of a role to its default.
-pub(super) fn reset_field(
-    request: &EngineRequest<'_>,
-    _: NoFields,
-    view: &mut MountView,
-) -> Result<ResponseBody, ApiError> {
+pub(super) fn reset_field(request: &EngineRequest<'_>, _: NoFields, view: &mut MountView) -> HandlerResult {
     let (field, json_name) = field(request)?;
     let mut role = role_in_path(request, view)?;
     let default = Role::new("").to_json().remove(json_name).filter(|value| !value.is_null());

@@ -17,7 +17,7 @@ use crate::{
     config::IpRange,
     framework::{EngineRequest, MountView, check_cidrs, list_response},
     logical::{
-        ApiError, ResponseBody,
+        ApiError, HandlerResult, ResponseBody,
         client_address::matches_cidrs,
         fields::{self, NoFields, Ttl, Unparsed},
         json,
@@ -193,7 +193,7 @@ pub(super) fn list_accessors(
     request: &EngineRequest<'_>,
     _: NoFields,
     view: &mut MountView,
-) -> Result<ResponseBody, ApiError> {
+) -> HandlerResult {
     let role = role_in_path(request, view)?;
     list_response(view.list_page(&["accessor", &role.folder()], &request.original.page()?)?)
 }
@@ -203,7 +203,7 @@ pub(super) fn generate(
     request: &EngineRequest<'_>,
     fields: NewFields,
     view: &mut MountView,
-) -> Result<ResponseBody, ApiError> {
+) -> HandlerResult {
     let role = role_in_path(request, view)?;
     create(&role, uuid::random(), fields, request, view)
 }
@@ -213,7 +213,7 @@ pub(super) fn store_custom(
     request: &EngineRequest<'_>,
     (secret, fields): (SecretIdField, NewFields),
     view: &mut MountView,
-) -> Result<ResponseBody, ApiError> {
+) -> HandlerResult {
     let role = role_in_path(request, view)?;
     if role.bind_secret_id && secret.expose().is_empty() {
         return Err(ApiError::invalid("missing secret_id"));
@@ -227,7 +227,7 @@ fn create(
     fields: NewFields,
     request: &EngineRequest<'_>,
     view: &mut MountView,
-) -> Result<ResponseBody, ApiError> {
+) -> HandlerResult {
     if !role.bind_secret_id {
         return Err(ApiError::invalid("bind_secret_id is not set on the role"));
     }
@@ -397,7 +397,7 @@ pub(super) fn lookup(
     request: &EngineRequest<'_>,
     secret: SecretIdField,
     view: &mut MountView,
-) -> Result<ResponseBody, ApiError> {
+) -> HandlerResult {
     match find(request, secret.expose(), view)? {
         Some((_, _, secret_id)) => Ok(ResponseBody::data(secret_id.to_json())),
         None => Ok(ResponseBody::NoContent),
@@ -409,7 +409,7 @@ pub(super) fn lookup_accessor(
     request: &EngineRequest<'_>,
     fields: AccessorField,
     view: &mut MountView,
-) -> Result<ResponseBody, ApiError> {
+) -> HandlerResult {
     match find_by_accessor(request, &fields.secret_id_accessor, view)? {
         Some((_, _, secret_id)) => Ok(ResponseBody::data(secret_id.to_json())),
         None => {
@@ -423,7 +423,7 @@ pub(super) fn destroy(
     request: &EngineRequest<'_>,
     secret: SecretIdField,
     view: &mut MountView,
-) -> Result<ResponseBody, ApiError> {
+) -> HandlerResult {
     if let Some((role, hash, secret_id)) = find(request, secret.expose(), view)? {
         remove(&role.folder(), &hash, &secret_id, view)?;
     }
@@ -435,7 +435,7 @@ pub(super) fn destroy_accessor(
     request: &EngineRequest<'_>,
     fields: AccessorField,
     view: &mut MountView,
-) -> Result<ResponseBody, ApiError> {
+) -> HandlerResult {
     let (role, hash, secret_id) =
         find_by_accessor(request, &fields.secret_id_accessor, view)?.ok_or(ApiError::PermissionDenied)?;
     remove(&role.folder(), &hash, &secret_id, view)?;

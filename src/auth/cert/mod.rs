@@ -29,7 +29,7 @@ use crate::{
         reads, route, writes,
     },
     logical::{
-        ApiError,
+        ApiError, HandlerResult,
         Operation::{Delete, List, Read, Update},
         ResponseBody,
         client_address::matches_cidrs,
@@ -160,11 +160,7 @@ impl Config {
     }
 }
 
-fn read_config(
-    _request: &EngineRequest<'_>,
-    _: NoFields,
-    view: &mut MountView,
-) -> Result<ResponseBody, ApiError> {
+fn read_config(_request: &EngineRequest<'_>, _: NoFields, view: &mut MountView) -> HandlerResult {
     let config = Config::load(view)?;
     Ok(ResponseBody::data(Map::from_iter([
         ("disable_binding".to_owned(), config.disable_binding.into()),
@@ -175,11 +171,7 @@ fn read_config(
     ])))
 }
 
-fn write_config(
-    _request: &EngineRequest<'_>,
-    fields: ConfigFields,
-    view: &mut MountView,
-) -> Result<ResponseBody, ApiError> {
+fn write_config(_request: &EngineRequest<'_>, fields: ConfigFields, view: &mut MountView) -> HandlerResult {
     let mut config = Config::load(view)?;
     for (name, is_set) in [
         ("enable_identity_alias_metadata", fields.enable_identity_alias_metadata),
@@ -194,11 +186,7 @@ fn write_config(
     Ok(ResponseBody::NoContent)
 }
 
-fn list_crls(
-    request: &EngineRequest<'_>,
-    _: NoFields,
-    view: &mut MountView,
-) -> Result<ResponseBody, ApiError> {
+fn list_crls(request: &EngineRequest<'_>, _: NoFields, view: &mut MountView) -> HandlerResult {
     list_response(view.list_page(&["crl"], &request.original.page()?)?)
 }
 
@@ -225,11 +213,7 @@ impl Parsed for Revoked {
     }
 }
 
-fn read_crl(
-    request: &EngineRequest<'_>,
-    _: NoFields,
-    view: &mut MountView,
-) -> Result<ResponseBody, ApiError> {
+fn read_crl(request: &EngineRequest<'_>, _: NoFields, view: &mut MountView) -> HandlerResult {
     let Crl(der) = view.get(&["crl", request.param("name")])?.ok_or(ApiError::NotFound)?;
     let mut serials = Map::new();
     if let Ok((_, crl)) = CertificateRevocationList::from_der(&der) {
@@ -241,11 +225,7 @@ fn read_crl(
     Ok(ResponseBody::data(Map::from_iter(data)))
 }
 
-fn write_crl(
-    request: &EngineRequest<'_>,
-    fields: CrlFields,
-    view: &mut MountView,
-) -> Result<ResponseBody, ApiError> {
+fn write_crl(request: &EngineRequest<'_>, fields: CrlFields, view: &mut MountView) -> HandlerResult {
     if !fields.url.is_empty() {
         return Err(ApiError::invalid(
             "fetching a CRL from a URL is not supported: write its text to \"crl\", and again before it expires",
@@ -261,11 +241,7 @@ fn write_crl(
     Ok(ResponseBody::NoContent)
 }
 
-fn delete_crl(
-    request: &EngineRequest<'_>,
-    _: NoFields,
-    view: &mut MountView,
-) -> Result<ResponseBody, ApiError> {
+fn delete_crl(request: &EngineRequest<'_>, _: NoFields, view: &mut MountView) -> HandlerResult {
     let name = request.param("name");
     if view.get::<Crl>(&["crl", name])?.is_some() {
         view.delete(&["crl", name])?;
@@ -350,11 +326,7 @@ fn colons(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().join(":")
 }
 
-fn login(
-    request: &EngineRequest<'_>,
-    fields: LoginFields,
-    view: &mut MountView,
-) -> Result<ResponseBody, ApiError> {
+fn login(request: &EngineRequest<'_>, fields: LoginFields, view: &mut MountView) -> HandlerResult {
     let sent = client_certificates(request);
     let der = sent
         .first()

@@ -14,7 +14,7 @@ use x509_parser::{
 use crate::{
     framework::{EngineRequest, MountView, TokenFields, TokenParams, list_response},
     logical::{
-        ApiError, ResponseBody,
+        ApiError, HandlerResult, ResponseBody,
         fields::{NoFields, Ttl},
         glob_matches,
         record::record,
@@ -275,20 +275,12 @@ pub(super) fn exists(request: &EngineRequest<'_>, view: &mut MountView) -> Resul
 }
 
 /// Lists the names of the roles.
-pub(super) fn list(
-    request: &EngineRequest<'_>,
-    _: NoFields,
-    view: &mut MountView,
-) -> Result<ResponseBody, ApiError> {
+pub(super) fn list(request: &EngineRequest<'_>, _: NoFields, view: &mut MountView) -> HandlerResult {
     list_response(view.list_page(&["cert"], &request.original.page()?)?)
 }
 
 /// Returns the settings of a role.
-pub(super) fn read(
-    request: &EngineRequest<'_>,
-    _: NoFields,
-    view: &mut MountView,
-) -> Result<ResponseBody, ApiError> {
+pub(super) fn read(request: &EngineRequest<'_>, _: NoFields, view: &mut MountView) -> HandlerResult {
     let role = Role::load(request.param("name"), view)?.ok_or(ApiError::NotFound)?;
     Ok(ResponseBody::data(role.to_json(&role.organizations(view)?)))
 }
@@ -298,7 +290,7 @@ pub(super) fn write(
     request: &EngineRequest<'_>,
     (mut fields, token): (RoleFields, TokenFields),
     view: &mut MountView,
-) -> Result<ResponseBody, ApiError> {
+) -> HandlerResult {
     let name = request.param("name");
     let mut role = Role::load(name, view)?.unwrap_or_else(|| Role {
         name: name.to_owned(),
@@ -316,11 +308,7 @@ pub(super) fn write(
 }
 
 /// Deletes a role.
-pub(super) fn delete(
-    request: &EngineRequest<'_>,
-    _: NoFields,
-    view: &mut MountView,
-) -> Result<ResponseBody, ApiError> {
+pub(super) fn delete(request: &EngineRequest<'_>, _: NoFields, view: &mut MountView) -> HandlerResult {
     let name = request.param("name");
     if let Some(role) = Role::load(name, view)? {
         role.store_organizations(Vec::new(), view)?;

@@ -20,7 +20,7 @@ use crate::{
         login_response, reads, route, writes,
     },
     logical::{
-        ApiError,
+        ApiError, HandlerResult,
         Operation::{Delete, List, Read, Update},
         ResponseBody,
         client_address::matches_cidrs,
@@ -159,11 +159,7 @@ fn check_password(
     }))
 }
 
-fn login(
-    request: &EngineRequest<'_>,
-    _: LoginFields,
-    view: &mut MountView,
-) -> Result<ResponseBody, ApiError> {
+fn login(request: &EngineRequest<'_>, _: LoginFields, view: &mut MountView) -> HandlerResult {
     let name = username(request)?;
     let password_matches: bool = view.prepared()?;
     let user = view.get::<User>(&["user", name])?;
@@ -213,19 +209,11 @@ fn hash_password(
     Ok(Preparation::new(async { Ok(hash) }))
 }
 
-fn list_users(
-    request: &EngineRequest<'_>,
-    _: NoFields,
-    view: &mut MountView,
-) -> Result<ResponseBody, ApiError> {
+fn list_users(request: &EngineRequest<'_>, _: NoFields, view: &mut MountView) -> HandlerResult {
     list_response(view.list_page(&["user"], &request.original.page()?)?)
 }
 
-fn read_user(
-    request: &EngineRequest<'_>,
-    _: NoFields,
-    view: &mut MountView,
-) -> Result<ResponseBody, ApiError> {
+fn read_user(request: &EngineRequest<'_>, _: NoFields, view: &mut MountView) -> HandlerResult {
     let user = view.get::<User>(&["user", username(request)?])?.ok_or(ApiError::NotFound)?;
     let mut data = Map::new();
     user.token.add_to(&mut data);
@@ -236,7 +224,7 @@ fn write_user(
     request: &EngineRequest<'_>,
     (_, fields): (PasswordFields, TokenFields),
     view: &mut MountView,
-) -> Result<ResponseBody, ApiError> {
+) -> HandlerResult {
     let name = username(request)?;
     let hash: Option<SecretString> = view.prepared()?;
     let mut user = match (view.get::<User>(&["user", name])?, hash) {
@@ -250,11 +238,7 @@ fn write_user(
     Ok(ResponseBody::NoContent)
 }
 
-fn delete_user(
-    request: &EngineRequest<'_>,
-    _: NoFields,
-    view: &mut MountView,
-) -> Result<ResponseBody, ApiError> {
+fn delete_user(request: &EngineRequest<'_>, _: NoFields, view: &mut MountView) -> HandlerResult {
     let name = username(request)?;
     if view.get::<User>(&["user", name])?.is_some() {
         view.delete(&["user", name])?;
@@ -268,11 +252,7 @@ fn existing_user(request: &EngineRequest<'_>, view: &mut MountView) -> Result<Us
     user.ok_or_else(|| ApiError::invalid("username does not exist"))
 }
 
-fn write_password(
-    request: &EngineRequest<'_>,
-    _: PasswordFields,
-    view: &mut MountView,
-) -> Result<ResponseBody, ApiError> {
+fn write_password(request: &EngineRequest<'_>, _: PasswordFields, view: &mut MountView) -> HandlerResult {
     let hash: Option<SecretString> = view.prepared()?;
     let mut user = existing_user(request, view)?;
     user.hash = hash.ok_or_else(|| ApiError::invalid("missing password"))?;
@@ -280,11 +260,7 @@ fn write_password(
     Ok(ResponseBody::NoContent)
 }
 
-fn write_policies(
-    request: &EngineRequest<'_>,
-    fields: PolicyFields,
-    view: &mut MountView,
-) -> Result<ResponseBody, ApiError> {
+fn write_policies(request: &EngineRequest<'_>, fields: PolicyFields, view: &mut MountView) -> HandlerResult {
     let mut user = existing_user(request, view)?;
     let PolicyFields { token_policies, policies } = fields;
     user.token.change(TokenFields { token_policies, policies, ..TokenFields::default() })?;

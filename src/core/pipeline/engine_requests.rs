@@ -10,17 +10,13 @@ use crate::{
         sys::{access::wrapping, catalog},
     },
     framework::{EngineRequest, EngineRoute, MountView},
-    logical::{ApiError, Operation, Request, RequestPath, ResponseBody, fields::AnyFields},
+    logical::{ApiError, HandlerResult, Operation, Request, RequestPath, fields::AnyFields},
     state::{MountTable, Transaction},
     token::{self, Unsealed},
 };
 
 /// Runs a request on the secrets engine or auth method that is mounted at its path.
-pub(in crate::core) fn run_engine(
-    call: &Call<'_>,
-    _: AnyFields,
-    txn: &mut Transaction,
-) -> Result<ResponseBody, ApiError> {
+pub(in crate::core) fn run_engine(call: &Call<'_>, _: AnyFields, txn: &mut Transaction) -> HandlerResult {
     let Call { core, request, unsealed, .. } = *call;
     let table = core.mounts.table(&unsealed.barrier, txn)?;
     let path = request.path.as_str();

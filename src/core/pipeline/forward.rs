@@ -13,7 +13,7 @@ use super::{RequestContext, Route, single_flight::LeaderOutcome, wait_for_leader
 use crate::{
     core::Core,
     logical::{
-        ApiError, Request, Response, ResponseBody,
+        ApiError, HandlerResult, Request, Response, ResponseBody,
         record::{Record, record},
     },
     secret::SecretBytes,
@@ -44,7 +44,7 @@ impl Core {
         mut request: Request,
         context: &Arc<RequestContext>,
         route: &Route,
-    ) -> Result<ResponseBody, ApiError> {
+    ) -> HandlerResult {
         let (_, replica) = self.open()?;
         request.base_index = replica.state().applied().log_id.map_or(0, |id| id.index);
         let writes = route.writes(request.operation) || context.may_write.is_set();

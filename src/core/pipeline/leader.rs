@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{
     core::Core,
-    logical::{ApiError, Operation, Request, Response, ResponseBody},
+    logical::{ApiError, HandlerResult, Operation, Request, Response},
     state::{ListingPermit, Transaction, blocking_if, open_response},
     token::Unsealed,
 };
@@ -180,7 +180,7 @@ fn needs_log_entry(call: &UncheckedCall<'_>, txn: &Transaction) -> bool {
 async fn commit(
     call: &UncheckedCall<'_>,
     mut txn: Transaction,
-    result: Result<ResponseBody, ApiError>,
+    result: HandlerResult,
     replica: &dyn Consensus,
 ) -> Result<Option<LeaderOutcome>, ApiError> {
     let UncheckedCall { request, context, unsealed, .. } = *call;

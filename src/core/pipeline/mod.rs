@@ -52,7 +52,7 @@ use super::{
     },
 };
 use crate::{
-    logical::{ApiError, Operation, Request, RequestPath, Response, ResponseBody},
+    logical::{ApiError, HandlerResult, Operation, Request, RequestPath, Response, ResponseBody},
     state::{ListingPermit, Transaction, blocking_if},
     token::Unsealed,
 };
@@ -118,7 +118,7 @@ impl Core {
         mut request: Request,
         context: &Arc<RequestContext>,
         route: &Route,
-    ) -> Result<ResponseBody, ApiError> {
+    ) -> HandlerResult {
         if route.ignores_field_case {
             let fields = std::mem::take(&mut request.data).into_iter();
             request.data = fields.map(|(name, value)| (name.to_ascii_lowercase(), value)).collect();
@@ -191,7 +191,7 @@ impl Core {
         request: &Request,
         context: &RequestContext,
         route: &Route,
-    ) -> Result<ResponseBody, ApiError> {
+    ) -> HandlerResult {
         let result = match self.authorize_effect(request, context, route).await {
             Ok(()) => run(NodeCall { core: self, request, context }).await,
             Err(error) => Err(error),
@@ -208,7 +208,7 @@ impl Core {
         request: &mut Request,
         context: &RequestContext,
         route: &Route,
-    ) -> Result<ResponseBody, ApiError> {
+    ) -> HandlerResult {
         match self.read_once(run, request, context, route).await {
             // The canonical path was found with older mounts.
             Err(ApiError::Busy(_)) if self.resolve_path(request) => {
@@ -224,7 +224,7 @@ impl Core {
         request: &Request,
         context: &RequestContext,
         route: &Route,
-    ) -> Result<ResponseBody, ApiError> {
+    ) -> HandlerResult {
         self.linearizable_read(request, context, |unsealed, txn| {
             let call = UncheckedCall { core: self, request, context, route, unsealed };
             call.run(run, UseLimit::LeaderOnly, txn)
@@ -383,12 +383,7 @@ impl Core {
 
 impl UncheckedCall<'_> {
     /// Checks, audits and runs the request in a transaction. A conflict may make it run again.
-    pub(super) fn run(
-        &self,
-        handler: TxnFn,
-        use_limit: UseLimit,
-        txn: &mut Transaction,
-    ) -> Result<ResponseBody, ApiError> {
+    pub(super) fn run(&self, handler: TxnFn, use_limit: UseLimit, txn: &mut Transaction) -> HandlerResult {
         let caller = self.check(use_limit, txn)?;
         let Self { core, request, route, unsealed, .. } = *self;
         let body = handler(&Call { core, request, caller: &caller, unsealed }, txn)?;

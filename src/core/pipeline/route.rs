@@ -19,7 +19,7 @@ pub use crate::framework::{Access, route::route};
 use crate::{
     core::Core,
     framework::{self, route::Handler},
-    logical::{ApiError, Operation, Request, ResponseBody, fields::RequestFields},
+    logical::{HandlerResult, Operation, Request, fields::RequestFields},
     state::Transaction,
     token::Unsealed,
 };
@@ -45,6 +45,8 @@ pub enum Action {
     ///
     /// [`ApiError::NoLeader`] means that this node lost the leadership and did nothing. The next
     /// leader then runs it.
+    ///
+    /// [`ApiError::NoLeader`]: crate::logical::ApiError::NoLeader
     Effect(NodeFn),
 }
 
@@ -52,12 +54,12 @@ pub enum Action {
 pub type NodeFn = &'static (dyn for<'a> Fn(NodeCall<'a>) -> HandlerFuture<'a> + Sync);
 
 /// The future of a request's response body.
-pub type HandlerFuture<'a> = BoxFuture<'a, Result<ResponseBody, ApiError>>;
+pub type HandlerFuture<'a> = BoxFuture<'a, HandlerResult>;
 
 /// A function that parses the fields of a request, and handles it in a transaction.
 ///
 /// It may run again after a conflict, so it has no other effects.
-pub type TxnFn = &'static (dyn Fn(&Call<'_>, &mut Transaction) -> Result<ResponseBody, ApiError> + Sync);
+pub type TxnFn = &'static (dyn Fn(&Call<'_>, &mut Transaction) -> HandlerResult + Sync);
 
 /// An authorized request, with the vault and the keys that its handler needs.
 #[derive(Clone, Copy)]
@@ -106,21 +108,21 @@ pub enum RunsOn {
 
 /// Declares a handler that runs on any unsealed node, in a linearizable read.
 pub(in crate::core) fn reads<F: RequestFields>(
-    handler: impl Fn(&Call<'_>, F, &mut Transaction) -> Result<ResponseBody, ApiError> + Sync + 'static,
+    handler: impl Fn(&Call<'_>, F, &mut Transaction) -> HandlerResult + Sync + 'static,
 ) -> Handler<Action> {
     Handler::new::<F>(Action::Read(txn_fn(handler)))
 }
 
 /// Declares a handler that runs on the leader, in a transaction without writes.
 pub(in crate::core) fn reads_on_leader<F: RequestFields>(
-    handler: impl Fn(&Call<'_>, F, &mut Transaction) -> Result<ResponseBody, ApiError> + Sync + 'static,
+    handler: impl Fn(&Call<'_>, F, &mut Transaction) -> HandlerResult + Sync + 'static,
 ) -> Handler<Action> {
     Handler::new::<F>(Action::LeaderRead(txn_fn(handler)))
 }
 
 /// Declares a handler that runs on the leader, in one transaction.
 pub(in crate::core) fn writes<F: RequestFields>(
-    handler: impl Fn(&Call<'_>, F, &mut Transaction) -> Result<ResponseBody, ApiError> + Sync + 'static,
+    handler: impl Fn(&Call<'_>, F, &mut Transaction) -> HandlerResult + Sync + 'static,
 ) -> Handler<Action> {
     Handler::new::<F>(Action::Write(txn_fn(handler)))
 }
@@ -152,7 +154,7 @@ pub(in crate::core) trait NodeHandler<'a, F>: Sync + 'static {
 impl<'a, F, H, R> NodeHandler<'a, F> for H
 where
     H: Fn(NodeCall<'a>, F) -> R + Sync + 'static,
-    R: Future<Output = Result<ResponseBody, ApiError>> + Send + 'a,
+    R: Future<Output = HandlerResult> + Send + 'a,
 {
     fn start(&self, call: NodeCall<'a>, fields: F) -> HandlerFuture<'a> {
         Box::pin(self(call, fields))
@@ -160,7 +162,7 @@ where
 }
 
 fn txn_fn<F: RequestFields>(
-    handler: impl Fn(&Call<'_>, F, &mut Transaction) -> Result<ResponseBody, ApiError> + Sync + 'static,
+    handler: impl Fn(&Call<'_>, F, &mut Transaction) -> HandlerResult + Sync + 'static,
 ) -> TxnFn {
     Box::leak(Box::new(move |call: &Call<'_>, txn: &mut Transaction| {
         handler(call, call.request.fields()?, txn)

@@ -21,9 +21,9 @@ use crate::{
     },
     framework,
     logical::{
-        ApiError,
+        ApiError, HandlerResult,
         Operation::{self, Delete, Help, List, Patch, Read, Update},
-        Request, RequestPath, ResponseBody,
+        Request, RequestPath,
         fields::NoFields,
     },
     state::Transaction,
@@ -155,11 +155,11 @@ fn unsupported(of_path: &Route) -> Route {
     }
 }
 
-async fn method_not_allowed(_: NodeCall<'_>, _: NoFields) -> Result<ResponseBody, ApiError> {
+async fn method_not_allowed(_: NodeCall<'_>, _: NoFields) -> HandlerResult {
     Err(ApiError::MethodNotAllowed)
 }
 
-fn unknown_path(call: &Call<'_>, _: NoFields, _: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn unknown_path(call: &Call<'_>, _: NoFields, _: &mut Transaction) -> HandlerResult {
     let path = call.request.path.as_str();
     if path.starts_with("auth/") && !path.starts_with("auth/token/") {
         return Err(ApiError::NoRoute(path.to_owned()));

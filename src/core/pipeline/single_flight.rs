@@ -11,13 +11,13 @@ use keystead_storage::RequestId;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use crate::logical::{ApiError, ResponseBody};
+use crate::logical::{ApiError, HandlerResult};
 
 /// The outcome of a request that was sent to the leader.
 #[derive(Debug, Clone)]
 pub(in crate::core) enum LeaderOutcome {
     /// The leader handled it.
-    Answered(Result<ResponseBody, ApiError>),
+    Answered(HandlerResult),
     /// The node does not lead. It has not executed the request.
     NotLeader,
     /// The request may have been executed. The next leader knows.

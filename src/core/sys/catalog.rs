@@ -10,7 +10,7 @@ use crate::{
         registry::plugins,
     },
     logical::{
-        ApiError,
+        ApiError, HandlerResult,
         Operation::{self, Delete, List, Read, Update},
         Request, ResponseBody,
         fields::NoFields,
@@ -94,7 +94,7 @@ pub(in crate::core) fn missing_path(path: &str) -> ApiError {
 }
 
 /// `sys/plugins`: the catalog has the built-in engines and methods. There are no external plugins.
-async fn answer_plugins(call: NodeCall<'_>, _: NoFields) -> Result<ResponseBody, ApiError> {
+async fn answer_plugins(call: NodeCall<'_>, _: NoFields) -> HandlerResult {
     let request = call.request;
     let body = match (plugin_segments(request).as_slice(), request.operation) {
         (["catalog"], Operation::Read) => Ok(ResponseBody::data(catalog())),
@@ -126,7 +126,7 @@ fn plugin_segments(request: &Request) -> Vec<&str> {
 }
 
 /// Reloading a built-in plugin succeeds, as in Vault, and changes nothing.
-async fn reload(call: NodeCall<'_>, fields: ReloadFields) -> Result<ResponseBody, ApiError> {
+async fn reload(call: NodeCall<'_>, fields: ReloadFields) -> HandlerResult {
     let name = match (plugin_segments(call.request).as_slice(), call.request.operation) {
         ([_, "backend"], Update) => fields.plugin.as_str(),
         ([_, _, name], Update) => *name,
@@ -166,7 +166,7 @@ fn named((name, value): (&str, Value)) -> (String, Value) {
     (name.to_owned(), value)
 }
 
-fn counter_config(_: &Call<'_>, _: NoFields, _: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn counter_config(_: &Call<'_>, _: NoFields, _: &mut Transaction) -> HandlerResult {
     let config = json!({
         "billing_start_timestamp": "0001-01-01T00:00:00Z",
         "enabled": "default-disabled",
@@ -179,7 +179,7 @@ fn counter_config(_: &Call<'_>, _: NoFields, _: &mut Transaction) -> Result<Resp
 }
 
 /// Clients are not counted, so every number is 0.
-fn activity(_: &Call<'_>, fields: ActivityFields, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn activity(_: &Call<'_>, fields: ActivityFields, txn: &mut Transaction) -> HandlerResult {
     let time = |sent: String| if sent.is_empty() { rfc3339(txn.now_ms()) } else { sent };
     let activity = json!({
         "by_namespace": [],

@@ -11,7 +11,7 @@ use crate::{
         pipeline::{Access, NodeCall, Route, local, route},
     },
     logical::{
-        ApiError, HealthState,
+        ApiError, HandlerResult, HealthState,
         Operation::Read,
         Request, ResponseBody,
         fields::{NoFields, integer, parse_bool},
@@ -75,7 +75,7 @@ impl Core {
     }
 }
 
-async fn health(call: NodeCall<'_>, query: HealthFields) -> Result<ResponseBody, ApiError> {
+async fn health(call: NodeCall<'_>, query: HealthFields) -> HandlerResult {
     #[derive(Serialize)]
     struct Body<'a> {
         initialized: bool,
@@ -156,7 +156,7 @@ async fn health(call: NodeCall<'_>, query: HealthFields) -> Result<ResponseBody,
 /// `/health` and `/livez`: as `sys/health`, but with status 200 unless the query names another one.
 /// An orchestrator restarts what does not answer 200 here, and a restart would not unseal a sealed
 /// node.
-async fn liveness(call: NodeCall<'_>, query: HealthFields) -> Result<ResponseBody, ApiError> {
+async fn liveness(call: NodeCall<'_>, query: HealthFields) -> HandlerResult {
     Ok(match health(call, query).await? {
         ResponseBody::Health { state, code, body } => {
             ResponseBody::Health { state, code: Some(code.unwrap_or(200)), body }
@@ -166,7 +166,7 @@ async fn liveness(call: NodeCall<'_>, query: HealthFields) -> Result<ResponseBod
 }
 
 /// `/ready` and `/readyz`: 200 if this node serves or forwards requests for secrets.
-async fn readiness(call: NodeCall<'_>, _: NoFields) -> Result<ResponseBody, ApiError> {
+async fn readiness(call: NodeCall<'_>, _: NoFields) -> HandlerResult {
     let facts = call.core.node.health();
     let ready = facts.initialized && !facts.sealed && facts.leader_known;
     let body = go_json::to_string(&serde_json::json!({

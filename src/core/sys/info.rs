@@ -18,7 +18,7 @@ use crate::{
     },
     framework::{self, openapi::Document},
     logical::{
-        ApiError,
+        ApiError, HandlerResult,
         Operation::{Delete, List, Read, Update},
         ResponseBody,
         fields::NoFields,
@@ -75,28 +75,28 @@ struct LeaseTypeFields {
     r#type: String,
 }
 
-async fn host_info(_: NodeCall<'_>, _: NoFields) -> Result<ResponseBody, ApiError> {
+async fn host_info(_: NodeCall<'_>, _: NoFields) -> HandlerResult {
     Ok(ResponseBody::data(host::info()))
 }
 
-async fn configuration(call: NodeCall<'_>, _: NoFields) -> Result<ResponseBody, ApiError> {
+async fn configuration(call: NodeCall<'_>, _: NoFields) -> HandlerResult {
     Ok(ResponseBody::data(call.core.settings.sanitized.clone()))
 }
 
-async fn in_flight_requests(call: NodeCall<'_>, _: NoFields) -> Result<ResponseBody, ApiError> {
+async fn in_flight_requests(call: NodeCall<'_>, _: NoFields) -> HandlerResult {
     Ok(ResponseBody::Raw(go_json::to_string(&call.core.in_flight.to_json())))
 }
 
-fn namespaces(_: &Call<'_>, _: NoFields, _: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn namespaces(_: &Call<'_>, _: NoFields, _: &mut Transaction) -> HandlerResult {
     Ok(ResponseBody::data(Map::from_iter([("keys".to_owned(), json!([""]))])))
 }
 
-async fn replication_status(_: NodeCall<'_>, _: NoFields) -> Result<ResponseBody, ApiError> {
+async fn replication_status(_: NodeCall<'_>, _: NoFields) -> HandlerResult {
     Ok(ResponseBody::data(Map::from_iter([("mode".to_owned(), "disabled".into())])))
 }
 
 /// Leases that cannot be revoked. There are none, because no lease depends on another system.
-async fn irrevocable_leases(_: NodeCall<'_>, fields: LeaseTypeFields) -> Result<ResponseBody, ApiError> {
+async fn irrevocable_leases(_: NodeCall<'_>, fields: LeaseTypeFields) -> HandlerResult {
     if fields.r#type != "irrevocable" {
         return Err(ApiError::NotFound);
     }
@@ -110,7 +110,7 @@ pub(in crate::core) fn public_metrics(call: NodeCall<'_>) -> HandlerFuture<'_> {
 }
 
 /// Returns the metrics of this node, as JSON or in the text format of Prometheus.
-fn metrics(core: &Core, fields: MetricsFields) -> Result<ResponseBody, ApiError> {
+fn metrics(core: &Core, fields: MetricsFields) -> HandlerResult {
     match fields.format.as_str() {
         "" => Ok(ResponseBody::Raw(core.node.metrics_json())),
         "prometheus" => Ok(ResponseBody::Text {
@@ -125,7 +125,7 @@ fn metrics(core: &Core, fields: MetricsFields) -> Result<ResponseBody, ApiError>
     }
 }
 
-fn ha_status(call: &Call<'_>, _: NoFields, _: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn ha_status(call: &Call<'_>, _: NoFields, _: &mut Transaction) -> HandlerResult {
     let mut nodes = call.core.node.ha_nodes()?;
     nodes.sort_by(|a, b| a.api_address.cmp(&b.api_address));
     let nodes: Value = nodes
@@ -160,13 +160,13 @@ fn logger_name(call: NodeCall<'_>) -> Result<Option<&str>, ApiError> {
 }
 
 /// Responds with the log levels of this node. They are not replicated.
-async fn read_log_levels(call: NodeCall<'_>, _: NoFields) -> Result<ResponseBody, ApiError> {
+async fn read_log_levels(call: NodeCall<'_>, _: NoFields) -> HandlerResult {
     let (name, levels) = (logger_name(call)?, call.core.node.log_levels());
     let shown = levels.into_iter().filter(|(known, _)| name.is_none_or(|name| name == known));
     Ok(ResponseBody::data(shown.map(|(name, level)| (name, Value::from(level))).collect()))
 }
 
-async fn set_log_level(call: NodeCall<'_>, fields: LevelFields) -> Result<ResponseBody, ApiError> {
+async fn set_log_level(call: NodeCall<'_>, fields: LevelFields) -> HandlerResult {
     let name = logger_name(call)?;
     let level = fields.level.ok_or_else(|| ApiError::invalid("level is required"))?;
     if level.is_empty() {
@@ -177,12 +177,12 @@ async fn set_log_level(call: NodeCall<'_>, fields: LevelFields) -> Result<Respon
     Ok(ResponseBody::NoContent)
 }
 
-async fn reset_log_level(call: NodeCall<'_>, _: NoFields) -> Result<ResponseBody, ApiError> {
+async fn reset_log_level(call: NodeCall<'_>, _: NoFields) -> HandlerResult {
     call.core.node.set_log_level(logger_name(call)?, None).map_err(ApiError::invalid)?;
     Ok(ResponseBody::NoContent)
 }
 
-fn version_history(call: &Call<'_>, _: NoFields, _: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn version_history(call: &Call<'_>, _: NoFields, _: &mut Transaction) -> HandlerResult {
     let installed_ms = call.core.node.key_status().ok_or(ApiError::Sealed)?.first_installed_ms;
     let info = json!({ VERSION: {
         "build_date": BUILD_DATE,
@@ -196,11 +196,7 @@ fn version_history(call: &Call<'_>, _: NoFields, _: &mut Transaction) -> Result<
 }
 
 /// Handles `path-help`: describes a path and the paths below it.
-pub(in crate::core) fn help(
-    call: &Call<'_>,
-    _: NoFields,
-    txn: &mut Transaction,
-) -> Result<ResponseBody, ApiError> {
+pub(in crate::core) fn help(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> HandlerResult {
     let path = call.request.path.as_str();
     let trimmed = path.trim_end_matches('/');
     let mut routes: Vec<Route> = shown().filter(|route| helps(route.path, trimmed)).collect();
@@ -243,7 +239,7 @@ fn helps(pattern: &str, path: &str) -> bool {
 
 /// Responds with the OpenAPI document. As in Vault, it lists the paths of a mount only for callers
 /// that can use the mount.
-fn openapi_document(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn openapi_document(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> HandlerResult {
     /// The document for callers without a token. Creating it for each of them would let anyone keep
     /// the processor busy.
     static WITHOUT_MOUNTS: LazyLock<String> =

@@ -21,7 +21,7 @@ use crate::{
     },
     lease::{restore_method, revoke_below, revoke_method},
     logical::{
-        ApiError,
+        ApiError, HandlerResult,
         Operation::{Delete, Read, Update},
         ResponseBody,
         fields::NoFields,
@@ -84,13 +84,13 @@ struct RemountFields {
     to: String,
 }
 
-fn list_engines(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn list_engines(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> HandlerResult {
     let table = call.core.mounts.table(&call.unsealed.barrier, txn)?;
     let shown = table.secrets_engines().map(|mount| (mount.path.clone(), mount.to_json()));
     Ok(ResponseBody::data_and_top_level(shown.collect()))
 }
 
-fn list_auth_methods(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn list_auth_methods(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> HandlerResult {
     let table = call.core.mounts.table(&call.unsealed.barrier, txn)?;
     let shown = table.auth_methods().map(|mount| (below_auth(mount).to_owned(), mount.to_json()));
     Ok(ResponseBody::data_and_top_level(shown.collect()))
@@ -117,7 +117,7 @@ fn is_for_auth(call: &Call<'_>) -> bool {
     !call.path_below("sys/auth").is_empty()
 }
 
-fn read_mount(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn read_mount(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> HandlerResult {
     let (path, is_tune) = named_mount(call)?;
     let table = call.core.mounts.table(&call.unsealed.barrier, txn)?;
     let mount = table.at(&path).ok_or_else(|| {
@@ -142,7 +142,7 @@ fn write_mount(
     call: &Call<'_>,
     (fields, settings): (MountFields, TuneFields),
     txn: &mut Transaction,
-) -> Result<ResponseBody, ApiError> {
+) -> HandlerResult {
     let (path, is_tune) = named_mount(call)?;
     let mut table = MountTable::load(txn)?;
     if is_tune {
@@ -166,11 +166,7 @@ fn write_mount(
     Ok(ResponseBody::NoContent)
 }
 
-fn disable_mount(
-    call: &Call<'_>,
-    fields: DisableFields,
-    txn: &mut Transaction,
-) -> Result<ResponseBody, ApiError> {
+fn disable_mount(call: &Call<'_>, fields: DisableFields, txn: &mut Transaction) -> HandlerResult {
     let (path, is_tune) = named_mount(call)?;
     if is_tune {
         return Err(ApiError::UnsupportedOperation { authenticated: true });
@@ -209,7 +205,7 @@ fn tune_lockout(
     LockoutConfig::tune(sent, server, &mut MountView::new(mount, call.unsealed, txn))
 }
 
-fn locked_users(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn locked_users(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> HandlerResult {
     let table = call.core.mounts.table(&call.unsealed.barrier, txn)?;
     let mounts = table.auth_methods().filter(|mount| has_lockout(mount));
     Ok(ResponseBody::data(lockout::locked_users(
@@ -221,7 +217,7 @@ fn locked_users(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> Result<R
 }
 
 /// `sys/locked-users/<accessor>/unlock/<name>`.
-fn unlock_user(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn unlock_user(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> HandlerResult {
     let below = call.path_below("sys/locked-users");
     let table = call.core.mounts.table(&call.unsealed.barrier, txn)?;
     let Some((accessor, name)) = below.split_once("/unlock/") else {
@@ -256,7 +252,7 @@ impl Core {
     }
 }
 
-fn visible_mounts(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn visible_mounts(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> HandlerResult {
     let Call { core, caller, unsealed, .. } = *call;
     let acl = core.acl_of(caller, unsealed, txn)?;
     let table = core.mounts.table(&unsealed.barrier, txn)?;
@@ -286,7 +282,7 @@ fn visible_mounts(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> Result
     ])))
 }
 
-fn visible_mount(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn visible_mount(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> HandlerResult {
     let Call { core, caller, unsealed, .. } = *call;
     let path = call.path_below("sys/internal/ui/mounts");
     let table = core.mounts.table(&unsealed.barrier, txn)?;
@@ -310,7 +306,7 @@ fn has_lockout(mount: &MountEntry) -> bool {
 }
 
 /// Moves a mount. A record keeps the result for `sys/remount/status`.
-fn remount(_: &Call<'_>, fields: RemountFields, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn remount(_: &Call<'_>, fields: RemountFields, txn: &mut Transaction) -> HandlerResult {
     let mount_path = |name: &str, sent: &str| -> Result<String, ApiError> {
         let text = sent.trim_matches('/');
         if text.is_empty() {
@@ -340,7 +336,7 @@ fn remount(_: &Call<'_>, fields: RemountFields, txn: &mut Transaction) -> Result
     Ok(ResponseBody::data_and_top_level(Map::from_iter([("migration_id".to_owned(), id.into())])))
 }
 
-fn remount_status(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn remount_status(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> HandlerResult {
     let id = call.path_below("sys/remount/status");
     let found = MountMove::load_all(txn)?.into_iter().find(|made| made.id == id).ok_or(ApiError::NotFound)?;
     let info = json!({ "source_mount": found.from, "status": "success", "target_mount": found.to });
@@ -350,7 +346,7 @@ fn remount_status(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> Result
     ])))
 }
 
-fn shown(value: Value) -> Result<ResponseBody, ApiError> {
+fn shown(value: Value) -> HandlerResult {
     match value {
         Value::Object(map) => Ok(ResponseBody::data_and_top_level(map)),
         _ => Err(ApiError::internal("showing a mount", &"not an object")),
@@ -367,7 +363,7 @@ fn below_auth(mount: &MountEntry) -> &str {
 }
 
 /// `sys/removed-mounts`: disabled mounts that can be restored.
-fn list_removed(_: &Call<'_>, _: NoFields, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn list_removed(_: &Call<'_>, _: NoFields, txn: &mut Transaction) -> HandlerResult {
     let table = MountTable::load(txn)?;
     let shown = table.disabled.iter().map(|disabled| {
         let until_ms = disabled.disabled_ms.saturating_add(DISABLED_RETENTION_MS);
@@ -383,11 +379,7 @@ fn list_removed(_: &Call<'_>, _: NoFields, txn: &mut Transaction) -> Result<Resp
     Ok(ResponseBody::data(shown.collect()))
 }
 
-fn restore_removed(
-    _: &Call<'_>,
-    fields: RestoreFields,
-    txn: &mut Transaction,
-) -> Result<ResponseBody, ApiError> {
+fn restore_removed(_: &Call<'_>, fields: RestoreFields, txn: &mut Transaction) -> HandlerResult {
     let mut table = MountTable::load(txn)?;
     let which = as_mount_path(&fields.mount);
     let to = (!fields.to.is_empty()).then(|| as_mount_path(&fields.to));
@@ -401,7 +393,7 @@ fn restore_removed(
     Ok(ResponseBody::data(Map::from_iter([("path".to_owned(), path.into())])))
 }
 
-fn delete_removed(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn delete_removed(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> HandlerResult {
     let mut table = MountTable::load(txn)?;
     if table.delete_disabled(call.path_below("sys/removed-mounts")) {
         table.store(txn)?;

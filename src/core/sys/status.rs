@@ -17,7 +17,7 @@ use crate::{
         settings::RAFT,
     },
     logical::{
-        ApiError,
+        ApiError, HandlerResult,
         Operation::{Read, Update},
         ResponseBody,
         fields::{AnyFields, NoFields},
@@ -116,11 +116,11 @@ struct SyncFields {
     prune: bool,
 }
 
-async fn init_status(call: NodeCall<'_>, _: NoFields) -> Result<ResponseBody, ApiError> {
+async fn init_status(call: NodeCall<'_>, _: NoFields) -> HandlerResult {
     Ok(raw(&serde_json::json!({ "initialized": call.core.node.seal_status().initialized })))
 }
 
-async fn init(call: NodeCall<'_>, fields: InitRequest) -> Result<ResponseBody, ApiError> {
+async fn init(call: NodeCall<'_>, fields: InitRequest) -> HandlerResult {
     let made = call.core.node.init(fields).await?;
 
     #[derive(Serialize, Default)]
@@ -156,10 +156,7 @@ async fn init(call: NodeCall<'_>, fields: InitRequest) -> Result<ResponseBody, A
     Ok(ResponseBody::Raw(go_json::shares_to_string(&body)))
 }
 
-async fn unseal(
-    call: NodeCall<'_>,
-    (share, fields): (ShareField, UnsealFields),
-) -> Result<ResponseBody, ApiError> {
+async fn unseal(call: NodeCall<'_>, (share, fields): (ShareField, UnsealFields)) -> HandlerResult {
     let UnsealFields { reset, nonce, migrate, cluster } = fields;
     let key = share.required().ok();
     if key.is_none() && !reset {
@@ -176,12 +173,12 @@ async fn unseal(
     Ok(seal_status_body(call, &status))
 }
 
-async fn unseal_members(call: NodeCall<'_>, fields: UnsealMembersFields) -> Result<ResponseBody, ApiError> {
+async fn unseal_members(call: NodeCall<'_>, fields: UnsealMembersFields) -> HandlerResult {
     let members = call.core.node.unseal_members(fields.nonce, fields.members).await?;
     Ok(raw(&serde_json::json!({ "members": members.iter().map(unseal_candidate_json).collect::<Vec<_>>() })))
 }
 
-async fn verify_share(call: NodeCall<'_>, share: ShareField) -> Result<ResponseBody, ApiError> {
+async fn verify_share(call: NodeCall<'_>, share: ShareField) -> HandlerResult {
     let facts = call.core.node.verify_share(&share.required()?)?;
     Ok(raw(&serde_json::json!({
         "valid": true,
@@ -193,13 +190,13 @@ async fn verify_share(call: NodeCall<'_>, share: ShareField) -> Result<ResponseB
     })))
 }
 
-async fn seal(call: NodeCall<'_>, _: NoFields) -> Result<ResponseBody, ApiError> {
+async fn seal(call: NodeCall<'_>, _: NoFields) -> HandlerResult {
     call.core.node.seal().await?;
     call.core.clear_caches();
     Ok(ResponseBody::NoContent)
 }
 
-async fn seal_status(call: NodeCall<'_>, _: NoFields) -> Result<ResponseBody, ApiError> {
+async fn seal_status(call: NodeCall<'_>, _: NoFields) -> HandlerResult {
     let mut status = call.core.node.seal_status();
     if call.context.no_unseal_reset {
         // On this listener only key holders who entered a share know the nonce, and may reset the
@@ -271,32 +268,32 @@ fn seal_status_body(call: NodeCall<'_>, status: &SealStatus) -> ResponseBody {
     })
 }
 
-async fn read_seal_wraps(call: NodeCall<'_>, _: NoFields) -> Result<ResponseBody, ApiError> {
+async fn read_seal_wraps(call: NodeCall<'_>, _: NoFields) -> HandlerResult {
     Ok(seal_wraps(&call.core.node.seal_wraps().await?))
 }
 
 /// Wraps the root key again for the seals that need it.
-async fn sync_seals(call: NodeCall<'_>, fields: SyncFields) -> Result<ResponseBody, ApiError> {
+async fn sync_seals(call: NodeCall<'_>, fields: SyncFields) -> HandlerResult {
     Ok(seal_wraps(&call.core.node.sync_seals(fields.prune).await?))
 }
 
-async fn feature_flags(_: NodeCall<'_>, _: NoFields) -> Result<ResponseBody, ApiError> {
+async fn feature_flags(_: NodeCall<'_>, _: NoFields) -> HandlerResult {
     Ok(raw(&serde_json::json!({ "feature_flags": [] })))
 }
 
-async fn own_address(call: NodeCall<'_>, _: NoFields) -> Result<ResponseBody, ApiError> {
+async fn own_address(call: NodeCall<'_>, _: NoFields) -> HandlerResult {
     Ok(raw(&call.core.node.own_address()))
 }
 
-async fn init_lock(call: NodeCall<'_>, _: AnyFields) -> Result<ResponseBody, ApiError> {
+async fn init_lock(call: NodeCall<'_>, _: AnyFields) -> HandlerResult {
     Ok(raw(&call.core.node.raft_init_lock(&call.request.data)?))
 }
 
-async fn epoch(call: NodeCall<'_>, _: AnyFields) -> Result<ResponseBody, ApiError> {
+async fn epoch(call: NodeCall<'_>, _: AnyFields) -> HandlerResult {
     Ok(raw(&call.core.node.raft_epoch(&call.request.data)?))
 }
 
-async fn raft_join(call: NodeCall<'_>, join: JoinRequest) -> Result<ResponseBody, ApiError> {
+async fn raft_join(call: NodeCall<'_>, join: JoinRequest) -> HandlerResult {
     if call.core.settings.storage_type != RAFT {
         return Err(ApiError::Internal("raft backend not in use".to_owned()));
     }
@@ -304,7 +301,7 @@ async fn raft_join(call: NodeCall<'_>, join: JoinRequest) -> Result<ResponseBody
     Ok(raw(&serde_json::json!({ "joined": joined })))
 }
 
-async fn leader(call: NodeCall<'_>, _: NoFields) -> Result<ResponseBody, ApiError> {
+async fn leader(call: NodeCall<'_>, _: NoFields) -> HandlerResult {
     if call.core.node.unsealed().is_none() {
         return Err(ApiError::Sealed);
     }
@@ -360,7 +357,7 @@ fn seal_wraps(wraps: &[SealWrap]) -> ResponseBody {
 }
 
 /// The response of `sys/seal-backend-status`, as in Vault 1.16.
-async fn seal_backends(call: NodeCall<'_>, _: NoFields) -> Result<ResponseBody, ApiError> {
+async fn seal_backends(call: NodeCall<'_>, _: NoFields) -> HandlerResult {
     #[derive(Serialize)]
     struct Backend<'a> {
         name: &'a str,

@@ -9,7 +9,7 @@ use zeroize::Zeroizing;
 
 use crate::{
     core::pipeline::{Access, Route, reads, route},
-    logical::{ApiError, Operation::Update, ResponseBody},
+    logical::{ApiError, HandlerResult, Operation::Update, ResponseBody},
     secret::{SecretString, fill_random},
 };
 
@@ -60,7 +60,7 @@ const DEFAULT_RANDOM_BYTES: u64 = 32;
 ///
 /// # Errors
 /// [`ApiError::Invalid`] for an invalid count, source or format.
-fn random(below: &str, fields: RandomFields) -> Result<ResponseBody, ApiError> {
+fn random(below: &str, fields: RandomFields) -> HandlerResult {
     let not_a_count = || ApiError::invalid("error parsing url-set byte count: not a number");
     let (source, count) = match below.split_once('/') {
         Some((source, count)) => (Some(source.to_owned()), Some(count.parse().map_err(|_| not_a_count())?)),
@@ -100,7 +100,7 @@ const SOURCES: [&str; 3] = ["platform", "seal", "all"];
 ///
 /// # Errors
 /// [`ApiError::Invalid`] for an unknown algorithm or an input that is not base64.
-fn hash(below: &str, fields: HashFields) -> Result<ResponseBody, ApiError> {
+fn hash(below: &str, fields: HashFields) -> HandlerResult {
     let algorithm = if below.is_empty() { fields.algorithm.as_str() } else { below };
     let input = STANDARD
         .decode(fields.input.expose())
@@ -136,14 +136,14 @@ mod tests {
     use super::*;
     use crate::logical::{fields::parse, text_to_map};
 
-    fn field(answer: Result<ResponseBody, ApiError>, name: &str) -> String {
+    fn field(answer: HandlerResult, name: &str) -> String {
         match answer {
             Ok(ResponseBody::Logical(logical)) => logical.data.unwrap()[name].as_str().unwrap().to_owned(),
             other => panic!("{other:?}"),
         }
     }
 
-    fn draw(below: &str, body: &str) -> Result<ResponseBody, ApiError> {
+    fn draw(below: &str, body: &str) -> HandlerResult {
         random(below, parse(&text_to_map(body).unwrap())?)
     }
 

@@ -15,7 +15,7 @@ use crate::{
         to_json_bytes, writes,
     },
     logical::{
-        ApiError, KvVersion, Logical,
+        ApiError, HandlerResult, KvVersion, Logical,
         Operation::{self, Delete, List, Patch, Read, Update},
         Page, ResponseBody,
         fields::{NoFields, Nullable, Seconds, Unparsed, integer},
@@ -194,7 +194,7 @@ impl Engine for KvV2 {
         &DESCRIPTION
     }
 
-    fn handle(&self, request: &EngineRequest<'_>, view: &mut MountView) -> Result<ResponseBody, ApiError> {
+    fn handle(&self, request: &EngineRequest<'_>, view: &mut MountView) -> HandlerResult {
         let (area, key) = request.path.split_once('/').unwrap_or((request.path, ""));
         let is_list = request.operation() == List;
         let is_config = request.path == if is_list { "config/" } else { "config" };
@@ -256,11 +256,7 @@ fn exists(request: &EngineRequest<'_>, view: &mut MountView) -> Result<bool, Api
     Ok(Key::new(request).metadata(view)?.is_some())
 }
 
-fn read_config(
-    _request: &EngineRequest<'_>,
-    _: NoFields,
-    view: &mut MountView,
-) -> Result<ResponseBody, ApiError> {
+fn read_config(_request: &EngineRequest<'_>, _: NoFields, view: &mut MountView) -> HandlerResult {
     let config = Config::load(view)?;
     Ok(ResponseBody::data(Map::from_iter([
         ("cas_required".to_owned(), config.cas_required.into()),
@@ -269,11 +265,7 @@ fn read_config(
     ])))
 }
 
-fn write_config(
-    _request: &EngineRequest<'_>,
-    fields: ConfigFields,
-    view: &mut MountView,
-) -> Result<ResponseBody, ApiError> {
+fn write_config(_request: &EngineRequest<'_>, fields: ConfigFields, view: &mut MountView) -> HandlerResult {
     let mut config = Config::load(view)?;
     config.max_versions = fields.max_versions.unwrap_or(config.max_versions);
     config.cas_required = fields.cas_required.unwrap_or(config.cas_required);
@@ -314,7 +306,7 @@ impl<'a> Key<'a> {
         Metadata::load(&self.segments, view)
     }
 
-    fn list(&self, page: &Page, view: &mut MountView) -> Result<ResponseBody, ApiError> {
+    fn list(&self, page: &Page, view: &mut MountView) -> HandlerResult {
         let mut folder = vec!["m"];
         folder.extend_from_slice(&self.segments);
         let mut names = view.list_page(&folder, page)?;
@@ -343,11 +335,7 @@ impl<'a> Key<'a> {
         Ok(Version::Readable(version_json, bytes))
     }
 
-    fn read(
-        &self,
-        ReadFields { version: number }: ReadFields,
-        view: &mut MountView,
-    ) -> Result<ResponseBody, ApiError> {
+    fn read(&self, ReadFields { version: number }: ReadFields, view: &mut MountView) -> HandlerResult {
         let meta = self.metadata(view)?.ok_or(ApiError::NotFound)?;
         let (metadata, bytes) = match self.version(&meta, number, view)? {
             Version::Readable(metadata, bytes) => (metadata, bytes),
@@ -373,7 +361,7 @@ impl<'a> Key<'a> {
         &self,
         (ReadFields { version: number }, DepthField { depth }): (ReadFields, DepthField),
         view: &mut MountView,
-    ) -> Result<ResponseBody, ApiError> {
+    ) -> HandlerResult {
         let meta = self.metadata(view)?.ok_or(ApiError::NotFound)?;
         let (metadata, subkeys) = match self.version(&meta, number, view)? {
             Version::Readable(metadata, bytes) => (metadata, Some(without_leaves(parse(&bytes)?, depth))),
@@ -386,7 +374,7 @@ impl<'a> Key<'a> {
         Ok(if is_missing { ResponseBody::NotFound(logical) } else { ResponseBody::Logical(logical) })
     }
 
-    fn put(&self, fields: WriteFields, view: &mut MountView) -> Result<ResponseBody, ApiError> {
+    fn put(&self, fields: WriteFields, view: &mut MountView) -> HandlerResult {
         let data = match fields.data.get(self.data) {
             Some(data @ (Value::Object(_) | Value::Null)) => data,
             Some(_) => {
@@ -401,7 +389,7 @@ impl<'a> Key<'a> {
         self.write_version(meta, &config, data, view)
     }
 
-    fn patch(&self, fields: WriteFields, view: &mut MountView) -> Result<ResponseBody, ApiError> {
+    fn patch(&self, fields: WriteFields, view: &mut MountView) -> HandlerResult {
         let patch = fields.data.object(self.data)?.ok_or_else(|| ApiError::invalid("no data provided"))?;
         let config = Config::load(view)?;
         let meta = self.metadata(view)?.ok_or(ApiError::NotFound)?;
@@ -422,7 +410,7 @@ impl<'a> Key<'a> {
         config: &Config,
         data: &Value,
         view: &mut MountView,
-    ) -> Result<ResponseBody, ApiError> {
+    ) -> HandlerResult {
         let number = meta.add_version(config, view.now_ms());
         meta.write(number, to_json_bytes(data), view)?;
         meta.delete_excess_versions(&self.segments, config, view)?;
@@ -461,7 +449,7 @@ impl<'a> Key<'a> {
         }
     }
 
-    fn delete_latest(&self, view: &mut MountView) -> Result<ResponseBody, ApiError> {
+    fn delete_latest(&self, view: &mut MountView) -> HandlerResult {
         let Some(mut meta) = self.metadata(view)? else {
             return Ok(ResponseBody::NoContent);
         };
@@ -475,12 +463,7 @@ impl<'a> Key<'a> {
         Ok(ResponseBody::NoContent)
     }
 
-    fn change_versions(
-        &self,
-        change: Change,
-        fields: VersionsField,
-        view: &mut MountView,
-    ) -> Result<ResponseBody, ApiError> {
+    fn change_versions(&self, change: Change, fields: VersionsField, view: &mut MountView) -> HandlerResult {
         if matches!(change, Change::Delete | Change::Destroy) {
             view.mark_delete();
         }
@@ -517,17 +500,12 @@ impl<'a> Key<'a> {
         Ok(ResponseBody::NoContent)
     }
 
-    fn read_metadata(&self, view: &mut MountView) -> Result<ResponseBody, ApiError> {
+    fn read_metadata(&self, view: &mut MountView) -> HandlerResult {
         Ok(ResponseBody::data(self.metadata(view)?.ok_or(ApiError::NotFound)?.to_json()))
     }
 
     /// Changes the metadata. A patch needs a key that exists.
-    fn write_metadata(
-        &self,
-        patch: bool,
-        fields: MetadataFields,
-        view: &mut MountView,
-    ) -> Result<ResponseBody, ApiError> {
+    fn write_metadata(&self, patch: bool, fields: MetadataFields, view: &mut MountView) -> HandlerResult {
         let found = self.metadata(view)?;
         let mut meta = match found {
             Some(meta) => meta,
@@ -574,7 +552,7 @@ impl<'a> Key<'a> {
         Ok(ResponseBody::NoContent.with_warnings(warnings))
     }
 
-    fn delete_all(&self, view: &mut MountView) -> Result<ResponseBody, ApiError> {
+    fn delete_all(&self, view: &mut MountView) -> HandlerResult {
         let Some(meta) = self.metadata(view)? else {
             return Ok(ResponseBody::NoContent);
         };

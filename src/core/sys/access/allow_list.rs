@@ -21,7 +21,7 @@ use crate::{
         pipeline::{Access, Call, Route, reads, route, writes},
     },
     logical::{
-        ApiError,
+        ApiError, HandlerResult,
         Operation::{Delete, Read, Update},
         ResponseBody,
         client_address::ip,
@@ -83,18 +83,18 @@ impl Core {
     }
 }
 
-fn read_list(_: &Call<'_>, _: NoFields, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn read_list(_: &Call<'_>, _: NoFields, txn: &mut Transaction) -> HandlerResult {
     let stored: Option<AllowList> = txn.load(&ALLOW_LIST_PATH)?;
     let entries = stored.unwrap_or_default().entries();
     Ok(ResponseBody::data_and_top_level(Map::from_iter([(FIELD.to_owned(), entries.into())])))
 }
 
-fn delete_list(_: &Call<'_>, _: NoFields, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn delete_list(_: &Call<'_>, _: NoFields, txn: &mut Transaction) -> HandlerResult {
     txn.delete(MountId::VAULT, &ALLOW_LIST_PATH)?;
     Ok(ResponseBody::NoContent)
 }
 
-fn write_list(call: &Call<'_>, fields: ListFields, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn write_list(call: &Call<'_>, fields: ListFields, txn: &mut Transaction) -> HandlerResult {
     let Call { core, request, .. } = *call;
     let entries = fields.client_authorized_addrs;
     let entries = entries.ok_or_else(|| ApiError::invalid(format!("{FIELD} is missing")))?;
@@ -127,7 +127,7 @@ mod tests {
     use super::*;
     use crate::core::test_replica::{TestNode, cluster, request};
 
-    async fn write(node: &TestNode, from: &str, data: &str) -> Result<ResponseBody, ApiError> {
+    async fn write(node: &TestNode, from: &str, data: &str) -> HandlerResult {
         let mut request = request(Update, "sys/config/allow-list", data);
         from.clone_into(&mut request.client_address);
         node.core.handle(request).await.result

@@ -11,9 +11,9 @@ use crate::{
         pipeline::{Access, Caller, RequestContext, Route, UncheckedCall, reads, route, routes, writes},
     },
     logical::{
-        ApiError,
+        ApiError, HandlerResult,
         Operation::{self, Delete, Read, Update},
-        Request, RequestPath, ResponseBody,
+        Request, RequestPath,
         fields::NoFields,
     },
     secret::SecretString,
@@ -175,7 +175,7 @@ impl Core {
         &self,
         request: &Request,
         context: &RequestContext,
-        result: &Result<ResponseBody, ApiError>,
+        result: &HandlerResult,
     ) {
         // The entry must be written in any case. Without the record, it lacks the token's name.
         let find_token = |token: &SecretString| {

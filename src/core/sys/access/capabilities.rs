@@ -11,7 +11,7 @@ use crate::{
         Access, Call, Caller, Route, canonical, engine_requests::engine_access, reads, route, routes,
     },
     logical::{
-        ApiError,
+        ApiError, HandlerResult,
         Operation::{self, Read, Update},
         RequestPath, ResponseBody,
         fields::{NoFields, Seconds, Unparsed},
@@ -130,7 +130,7 @@ fn of_token(
     call: &Call<'_>,
     (paths, sent): (PathFields, TokenField),
     txn: &mut Transaction,
-) -> Result<ResponseBody, ApiError> {
+) -> HandlerResult {
     let paths = paths.required()?;
     if sent.token.is_empty() {
         return Err(ApiError::invalid("token must be supplied"));
@@ -140,7 +140,7 @@ fn of_token(
     capabilities(call, &record, &paths, txn)
 }
 
-fn of_caller(call: &Call<'_>, paths: PathFields, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn of_caller(call: &Call<'_>, paths: PathFields, txn: &mut Transaction) -> HandlerResult {
     let Caller::Holder(record) = call.caller.caller() else { return Err(ApiError::unauthenticated()) };
     capabilities(call, record, &paths.required()?, txn)
 }
@@ -149,7 +149,7 @@ fn of_accessor(
     call: &Call<'_>,
     (paths, sent): (PathFields, AccessorField),
     txn: &mut Transaction,
-) -> Result<ResponseBody, ApiError> {
+) -> HandlerResult {
     let paths = paths.required()?;
     match token::find_by_accessor(&sent.accessor, call.unsealed, txn)? {
         Some(record) if call.core.is_valid_token(&record, call.unsealed, txn)? => {
@@ -165,7 +165,7 @@ fn capabilities(
     record: &TokenRecord,
     paths: &[String],
     txn: &mut Transaction,
-) -> Result<ResponseBody, ApiError> {
+) -> HandlerResult {
     let Call { core, unsealed, .. } = *call;
     let acl = core.policies.acl(record, &unsealed.barrier, txn)?;
     let mounts = core.mounts.table(&unsealed.barrier, txn)?;
@@ -195,7 +195,7 @@ fn explain(
     call: &Call<'_>,
     fields: (ExplainFields, TokenField, AccessorField),
     txn: &mut Transaction,
-) -> Result<ResponseBody, ApiError> {
+) -> HandlerResult {
     let Call { core, request, unsealed, .. } = *call;
     let (fields, TokenField { token }, AccessorField { accessor }) = fields;
     let (path, wanted) = (fields.path, fields.capability);
@@ -248,7 +248,7 @@ fn explain(
 }
 
 /// The merged policies of the caller, for user interfaces that hide what the caller cannot use.
-fn resultant_acl(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn resultant_acl(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> HandlerResult {
     let Call { core, caller, unsealed, .. } = *call;
     let Caller::Holder(record) = caller.caller() else { return Err(ApiError::unauthenticated()) };
     let acl = core.policies.acl(record, &unsealed.barrier, txn)?;

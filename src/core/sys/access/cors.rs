@@ -15,7 +15,7 @@ use crate::{
         pipeline::{Access, Call, Route, reads, route, writes},
     },
     logical::{
-        ApiError,
+        ApiError, HandlerResult,
         Operation::{Delete, Read, Update},
         ResponseBody,
         fields::NoFields,
@@ -55,7 +55,7 @@ impl Core {
     }
 }
 
-fn read_config(_: &Call<'_>, _: NoFields, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn read_config(_: &Call<'_>, _: NoFields, txn: &mut Transaction) -> HandlerResult {
     let stored: Option<CorsConfig> = txn.load(&CORS_PATH)?;
     let mut data = Map::from_iter([("enabled".to_owned(), Value::from(stored.is_some()))]);
     if let Some(config) = stored {
@@ -65,14 +65,14 @@ fn read_config(_: &Call<'_>, _: NoFields, txn: &mut Transaction) -> Result<Respo
     Ok(ResponseBody::data_and_top_level(data))
 }
 
-fn delete_config(_: &Call<'_>, _: NoFields, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn delete_config(_: &Call<'_>, _: NoFields, txn: &mut Transaction) -> HandlerResult {
     if txn.load::<CorsConfig>(&CORS_PATH)?.is_some() {
         txn.delete(MountId::VAULT, &CORS_PATH)?;
     }
     Ok(ResponseBody::NoContent)
 }
 
-fn write_config(_: &Call<'_>, fields: CorsFields, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn write_config(_: &Call<'_>, fields: CorsFields, txn: &mut Transaction) -> HandlerResult {
     let CorsFields { allowed_origins: origins, allowed_headers: headers, .. } = fields;
     if origins.is_empty() {
         return Err(ApiError::Refused("at least one origin or the wildcard must be provided".to_owned()));

@@ -10,7 +10,7 @@ use crate::{
     framework::list_response,
     lease::{self, Lease, path_below, revoke_prefix},
     logical::{
-        ApiError,
+        ApiError, HandlerResult,
         Operation::{List, Update},
         ResponseBody,
         fields::{NoFields, Ttl},
@@ -75,13 +75,13 @@ fn lease_id(call: &Call<'_>, sent: LeaseField) -> Result<String, ApiError> {
     if id.is_empty() { Err(ApiError::invalid("lease_id must be specified")) } else { Ok(id) }
 }
 
-fn list(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn list(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> HandlerResult {
     let folder = path_below(rest_of_path(call));
     let folder: Vec<&str> = folder.iter().map(String::as_str).collect();
     list_response(txn.list_page(MountId::VAULT, &folder, &call.request.page()?)?)
 }
 
-fn lookup(call: &Call<'_>, sent: LeaseField, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn lookup(call: &Call<'_>, sent: LeaseField, txn: &mut Transaction) -> HandlerResult {
     let id = lease_id(call, sent)?;
     let now_ms = txn.now_ms();
     let Some((_, record)) = valid_lease(call, &id, txn)? else {
@@ -100,18 +100,14 @@ fn lookup(call: &Call<'_>, sent: LeaseField, txn: &mut Transaction) -> Result<Re
     Ok(ResponseBody::data(data))
 }
 
-fn renew(
-    call: &Call<'_>,
-    (sent, _): (LeaseField, IncrementField),
-    txn: &mut Transaction,
-) -> Result<ResponseBody, ApiError> {
+fn renew(call: &Call<'_>, (sent, _): (LeaseField, IncrementField), txn: &mut Transaction) -> HandlerResult {
     Err(ApiError::invalid(match valid_lease(call, &lease_id(call, sent)?, txn)? {
         None => "lease not found",
         Some(_) => "tokens cannot be renewed through this endpoint; use auth/token/renew",
     }))
 }
 
-fn revoke(call: &Call<'_>, sent: LeaseField, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn revoke(call: &Call<'_>, sent: LeaseField, txn: &mut Transaction) -> HandlerResult {
     let id = lease_id(call, sent)?;
     if let Some((hash, record)) = accessible_lease(call, &id, txn)? {
         token::revoke(txn, hash, &record)?;
@@ -123,7 +119,7 @@ fn revoke(call: &Call<'_>, sent: LeaseField, txn: &mut Transaction) -> Result<Re
     Ok(ResponseBody::NoContent)
 }
 
-fn revoke_below(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn revoke_below(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> HandlerResult {
     let (path, prefix) = (&call.request.path, rest_of_path(call));
     // Older releases named leases by the path as the client sent it.
     let sent = path.sent()[path.as_str().len() - prefix.len()..].trim_end_matches('/');
@@ -133,7 +129,7 @@ fn revoke_below(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> Result<R
     revoke_prefix(prefix, txn)
 }
 
-fn tidy(_: &Call<'_>, _: NoFields, _: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn tidy(_: &Call<'_>, _: NoFields, _: &mut Transaction) -> HandlerResult {
     let warning = "Nothing to tidy: a lease, its index and what it leases are written and removed together.";
     Ok(ResponseBody::NoContent.with_warnings(vec![warning.to_owned()]))
 }

@@ -15,7 +15,7 @@ use crate::{
     },
     framework::{EngineRequest, MountView, list_response},
     logical::{
-        ApiError, Logical,
+        ApiError, HandlerResult, Logical,
         Operation::{Delete, List, Read, Update},
         Request, ResponseBody,
         fields::{NoFields, Ttl},
@@ -91,11 +91,7 @@ struct IncrementField {
     increment: Ttl,
 }
 
-fn lookup_accessor(
-    call: &Call<'_>,
-    sent: AccessorField,
-    txn: &mut Transaction,
-) -> Result<ResponseBody, ApiError> {
+fn lookup_accessor(call: &Call<'_>, sent: AccessorField, txn: &mut Transaction) -> HandlerResult {
     lookup(call, &by_accessor(&sent, txn)?.ok_or_else(invalid_accessor)?, txn)
 }
 
@@ -103,15 +99,11 @@ fn renew_accessor(
     call: &Call<'_>,
     (sent, increment): (AccessorField, IncrementField),
     txn: &mut Transaction,
-) -> Result<ResponseBody, ApiError> {
+) -> HandlerResult {
     renew(call, by_accessor(&sent, txn)?.ok_or_else(invalid_accessor)?, increment, txn)
 }
 
-fn revoke_accessor(
-    call: &Call<'_>,
-    sent: AccessorField,
-    txn: &mut Transaction,
-) -> Result<ResponseBody, ApiError> {
+fn revoke_accessor(call: &Call<'_>, sent: AccessorField, txn: &mut Transaction) -> HandlerResult {
     if let Some(subject) = by_accessor(&sent, txn)? {
         return revoke_with_children(call, &subject, txn);
     }
@@ -119,22 +111,22 @@ fn revoke_accessor(
     Ok(ResponseBody::NoContent.with_warnings(vec!["No token found with this accessor".to_owned()]))
 }
 
-fn tidy(_: &Call<'_>, _: NoFields, _: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn tidy(_: &Call<'_>, _: NoFields, _: &mut Transaction) -> HandlerResult {
     let warning = "Nothing to tidy: a token, its accessor and its lease are written and removed together.";
     Ok(ResponseBody::NoContent.with_warnings(vec![warning.to_owned()]))
 }
 
-fn read_role(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn read_role(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> HandlerResult {
     let name = role_name(call)?;
     let role = TokenRole::load(name, txn)?.ok_or(ApiError::NotFound)?;
     Ok(ResponseBody::data(role.to_json(name)))
 }
 
-fn write_role(call: &Call<'_>, fields: RoleFields, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn write_role(call: &Call<'_>, fields: RoleFields, txn: &mut Transaction) -> HandlerResult {
     Ok(ResponseBody::NoContent.with_warnings(TokenRole::change(role_name(call)?, fields, txn)?))
 }
 
-fn delete_role(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn delete_role(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> HandlerResult {
     let name = role_name(call)?;
     if TokenRole::load(name, txn)?.is_some() {
         txn.delete(MountId::VAULT, &["token-role", name])?;
@@ -142,7 +134,7 @@ fn delete_role(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> Result<Re
     Ok(ResponseBody::NoContent)
 }
 
-fn list(call: &Call<'_>, folder: &str, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn list(call: &Call<'_>, folder: &str, txn: &mut Transaction) -> HandlerResult {
     list_response(txn.list_page(MountId::VAULT, &[folder], &call.request.page()?)?)
 }
 
@@ -230,7 +222,7 @@ fn invalid_accessor() -> ApiError {
     ApiError::Refused("invalid accessor".to_owned())
 }
 
-fn lookup(call: &Call<'_>, subject: &Subject, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn lookup(call: &Call<'_>, subject: &Subject, txn: &mut Transaction) -> HandlerResult {
     let now_ms = txn.now_ms();
     if let (Subject::Own(token), Caller::Holder(record)) = (subject, call.caller.caller()) {
         // This request is a use of the token, too, and may be the last.
@@ -250,12 +242,7 @@ fn lookup(call: &Call<'_>, subject: &Subject, txn: &mut Transaction) -> Result<R
     }
 }
 
-fn renew(
-    call: &Call<'_>,
-    subject: Subject,
-    sent: IncrementField,
-    txn: &mut Transaction,
-) -> Result<ResponseBody, ApiError> {
+fn renew(call: &Call<'_>, subject: Subject, sent: IncrementField, txn: &mut Transaction) -> HandlerResult {
     let Call { core, request, unsealed, .. } = *call;
     let record = subject.valid_record(call, txn)?.ok_or_else(|| match subject {
         Subject::Accessor(_) => invalid_accessor(),
@@ -293,11 +280,7 @@ fn renew(
     Ok(ResponseBody::Logical(Logical { auth: Some(Box::new(auth)), warnings, ..Logical::default() }))
 }
 
-fn revoke_with_children(
-    call: &Call<'_>,
-    subject: &Subject,
-    txn: &mut Transaction,
-) -> Result<ResponseBody, ApiError> {
+fn revoke_with_children(call: &Call<'_>, subject: &Subject, txn: &mut Transaction) -> HandlerResult {
     txn.mark_delete();
     // Tokens of a disabled auth method are revoked, too. They would be valid again if the method
     // were restored.
@@ -308,11 +291,7 @@ fn revoke_with_children(
 }
 
 /// Revokes a token. Its children become orphans.
-fn revoke_without_children(
-    call: &Call<'_>,
-    sent: TokenField,
-    txn: &mut Transaction,
-) -> Result<ResponseBody, ApiError> {
+fn revoke_without_children(call: &Call<'_>, sent: TokenField, txn: &mut Transaction) -> HandlerResult {
     txn.mark_delete();
     let subject = required(sent)?;
     // The children of an invalid token are invalid, too. As orphans they would be valid again.
@@ -330,7 +309,7 @@ fn revocable(subject: &Subject, record: &TokenRecord, unsealed: &Unsealed) -> Re
     }
 }
 
-fn create(call: &Call<'_>, asked: CreateRequest, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn create(call: &Call<'_>, asked: CreateRequest, txn: &mut Transaction) -> HandlerResult {
     let Call { core, request, unsealed, .. } = *call;
     let (Caller::Holder(parent), Some(parent_token)) = (call.caller.caller(), &request.token) else {
         return Err(ApiError::InvalidToken);

@@ -13,7 +13,7 @@ use crate::{
     },
     lease::{WRAPPING_POLICY, wrapped_path},
     logical::{
-        ApiError, Auth, Logical,
+        ApiError, Auth, HandlerResult, Logical,
         Operation::{self, Read, Update},
         Request, Response, ResponseBody, WrapInfo,
         fields::AnyFields,
@@ -40,7 +40,7 @@ pub(in crate::core) fn routes() -> Vec<Route> {
     ]
 }
 
-fn lookup(call: &Call<'_>, sent: TokenField, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn lookup(call: &Call<'_>, sent: TokenField, txn: &mut Transaction) -> HandlerResult {
     let (_, _, wrapped) = sent_wrapping_token(call, &sent, txn)?;
     Ok(ResponseBody::data(Map::from_iter([
         ("creation_path".to_owned(), wrapped.path.as_str().into()),
@@ -49,14 +49,14 @@ fn lookup(call: &Call<'_>, sent: TokenField, txn: &mut Transaction) -> Result<Re
     ])))
 }
 
-fn rewrap(call: &Call<'_>, sent: TokenField, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn rewrap(call: &Call<'_>, sent: TokenField, txn: &mut Transaction) -> HandlerResult {
     let (hash, record, mut wrapped) = sent_wrapping_token(call, &sent, txn)?;
     token::revoke(txn, hash, &record)?;
     wrapped.created_ms = txn.now_ms();
     store_wrapped(&wrapped, String::new(), call.unsealed, txn)
 }
 
-fn unwrap(call: &Call<'_>, sent: TokenField, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn unwrap(call: &Call<'_>, sent: TokenField, txn: &mut Transaction) -> HandlerResult {
     let (hash, record, wrapped) = sent_wrapping_token(call, &sent, txn)?;
     token::revoke(txn, hash, &record)?;
     Response::decode_result(call.request.id, &wrapped.response)?.result
@@ -74,7 +74,7 @@ fn sent_wrapping_token(
 }
 
 /// Returns the data of a request, for a response that is then wrapped.
-fn wrap_data(call: &Call<'_>, _: AnyFields, _: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn wrap_data(call: &Call<'_>, _: AnyFields, _: &mut Transaction) -> HandlerResult {
     match call.request.wrap_ttl_s {
         Some(_) => Ok(ResponseBody::data(call.request.data.clone())),
         None => Err(ApiError::invalid("endpoint requires response wrapping to be used")),
@@ -167,7 +167,7 @@ pub(in crate::core) fn wrap(
     call: &UncheckedCall<'_>,
     audited: &Audited,
     txn: &mut Transaction,
-) -> Result<ResponseBody, ApiError> {
+) -> HandlerResult {
     let UncheckedCall { core, request, unsealed, .. } = *call;
     let accessor = match &answer {
         ResponseBody::Logical(Logical { auth: Some(auth), .. }) => auth.accessor.clone(),
@@ -207,7 +207,7 @@ fn store_wrapped(
     wrapped_accessor: String,
     unsealed: &Unsealed,
     txn: &mut Transaction,
-) -> Result<ResponseBody, ApiError> {
+) -> HandlerResult {
     let ttl_s = wrapped.ttl_s;
     let limits = LeaseLimits { default_s: ttl_s, max_s: ttl_s };
     let issued = token::issue(
@@ -249,7 +249,7 @@ impl Core {
         token: &SecretString,
         unsealed: &Unsealed,
         txn: &mut Transaction,
-    ) -> Result<ResponseBody, ApiError> {
+    ) -> HandlerResult {
         if request.operation != Operation::Read {
             return Err(ApiError::PermissionDenied);
         }

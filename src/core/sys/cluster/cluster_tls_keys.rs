@@ -9,7 +9,7 @@ use sha2::{Digest as _, Sha256};
 use crate::{
     core::pipeline::{Access, Call, NodeCall, Route, effect, reads, reads_on_leader, route},
     logical::{
-        ApiError,
+        ApiError, HandlerResult,
         Operation::{Read, Update},
         ResponseBody,
         fields::{NoFields, Seconds},
@@ -65,20 +65,20 @@ impl IntervalFields {
     }
 }
 
-fn read_keys(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn read_keys(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> HandlerResult {
     Ok(ResponseBody::data(keys_data(&call.core.node.cluster_tls_keys()?, txn.now_ms())))
 }
 
-async fn rotate(call: NodeCall<'_>, fields: RotateFields) -> Result<ResponseBody, ApiError> {
+async fn rotate(call: NodeCall<'_>, fields: RotateFields) -> HandlerResult {
     call.core.node.rotate_cluster_tls_keys(fields.ca).await?;
     Ok(ResponseBody::NoContent)
 }
 
-fn read_config(call: &Call<'_>, _: NoFields, _: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn read_config(call: &Call<'_>, _: NoFields, _: &mut Transaction) -> HandlerResult {
     Ok(ResponseBody::data(rotation_data(&call.core.node.key_rotation()?)))
 }
 
-async fn write_config(call: NodeCall<'_>, fields: IntervalFields) -> Result<ResponseBody, ApiError> {
+async fn write_config(call: NodeCall<'_>, fields: IntervalFields) -> HandlerResult {
     call.core.node.configure_key_rotation(Box::new(fields.into_change()?)).await?;
     Ok(ResponseBody::NoContent)
 }

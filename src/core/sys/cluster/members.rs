@@ -12,7 +12,7 @@ use crate::{
         settings::RAFT,
     },
     logical::{
-        ApiError,
+        ApiError, HandlerResult,
         Operation::{Read, Update},
         Request, ResponseBody,
         fields::{AnyFields, NoFields, Seconds},
@@ -73,31 +73,31 @@ struct SafeToStopFields {
     node: String,
 }
 
-async fn challenge(call: NodeCall<'_>, _: AnyFields) -> Result<ResponseBody, ApiError> {
+async fn challenge(call: NodeCall<'_>, _: AnyFields) -> HandlerResult {
     call.core.node.raft_challenge(call.request.data.clone()).await.map(ResponseBody::data)
 }
 
-async fn answer(call: NodeCall<'_>, _: AnyFields) -> Result<ResponseBody, ApiError> {
+async fn answer(call: NodeCall<'_>, _: AnyFields) -> HandlerResult {
     call.core.node.raft_answer(call.request.data.clone()).await.map(ResponseBody::data)
 }
 
-async fn remove_peer(call: NodeCall<'_>, member: MemberFields) -> Result<ResponseBody, ApiError> {
+async fn remove_peer(call: NodeCall<'_>, member: MemberFields) -> HandlerResult {
     done(call.core.node.remove_peer(member.required()?).await)
 }
 
-async fn promote(call: NodeCall<'_>, member: MemberFields) -> Result<ResponseBody, ApiError> {
+async fn promote(call: NodeCall<'_>, member: MemberFields) -> HandlerResult {
     done(call.core.node.promote(member.required()?).await)
 }
 
-async fn demote(call: NodeCall<'_>, member: MemberFields) -> Result<ResponseBody, ApiError> {
+async fn demote(call: NodeCall<'_>, member: MemberFields) -> HandlerResult {
     done(call.core.node.demote(member.required()?).await)
 }
 
-fn done(result: Result<(), ApiError>) -> Result<ResponseBody, ApiError> {
+fn done(result: Result<(), ApiError>) -> HandlerResult {
     result.map(|()| ResponseBody::NoContent)
 }
 
-async fn step_down(call: NodeCall<'_>, _: NoFields) -> Result<ResponseBody, ApiError> {
+async fn step_down(call: NodeCall<'_>, _: NoFields) -> HandlerResult {
     // A retried request comes to the next leader, so the first one has stepped down. A single
     // node with its own storage has no other node to hand over to.
     if call.request.retry || call.core.settings.storage_type != RAFT {
@@ -106,15 +106,15 @@ async fn step_down(call: NodeCall<'_>, _: NoFields) -> Result<ResponseBody, ApiE
     done(call.core.node.step_down().await)
 }
 
-fn read_autopilot(call: &Call<'_>, _: NoFields, _: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn read_autopilot(call: &Call<'_>, _: NoFields, _: &mut Transaction) -> HandlerResult {
     Ok(ResponseBody::data(config_data(&call.core.node.autopilot_config()?)))
 }
 
-fn state(call: &Call<'_>, _: NoFields, _: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn state(call: &Call<'_>, _: NoFields, _: &mut Transaction) -> HandlerResult {
     Ok(ResponseBody::data(state_data(&call.core.node.autopilot_state()?)))
 }
 
-async fn configure_autopilot(call: NodeCall<'_>, fields: AutopilotFields) -> Result<ResponseBody, ApiError> {
+async fn configure_autopilot(call: NodeCall<'_>, fields: AutopilotFields) -> HandlerResult {
     let apply = fields.into_change()?;
     let change = move |config: &mut AutopilotConfig| {
         apply(config);
@@ -123,7 +123,7 @@ async fn configure_autopilot(call: NodeCall<'_>, fields: AutopilotFields) -> Res
     done(call.core.node.configure_autopilot(Box::new(change)).await)
 }
 
-fn raft_configuration(call: &Call<'_>, _: NoFields, _: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn raft_configuration(call: &Call<'_>, _: NoFields, _: &mut Transaction) -> HandlerResult {
     if call.core.settings.storage_type != RAFT {
         return Err(ApiError::invalid("raft storage is not in use"));
     }
@@ -151,7 +151,7 @@ fn raft_configuration(call: &Call<'_>, _: NoFields, _: &mut Transaction) -> Resu
 }
 
 /// Compares the states of all members.
-async fn verify_members(call: NodeCall<'_>, fields: VerifyFields) -> Result<ResponseBody, ApiError> {
+async fn verify_members(call: NodeCall<'_>, fields: VerifyFields) -> HandlerResult {
     let scrub = fields.scrub;
     let verified = call.core.node.verify_members(scrub).await?;
     let agreed = verified.agreed();
@@ -181,7 +181,7 @@ async fn verify_members(call: NodeCall<'_>, fields: VerifyFields) -> Result<Resp
 }
 
 /// Tells whether a member may be stopped, from a fresh response of each member.
-async fn safe_to_stop(call: NodeCall<'_>, fields: SafeToStopFields) -> Result<ResponseBody, ApiError> {
+async fn safe_to_stop(call: NodeCall<'_>, fields: SafeToStopFields) -> HandlerResult {
     let safety = call.core.node.safe_to_stop(&fields.node).await?;
     let safety = safety.ok_or_else(|| {
         ApiError::invalid("no member has this node id; sys/storage/raft/configuration lists them")

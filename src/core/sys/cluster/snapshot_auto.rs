@@ -24,7 +24,7 @@ use crate::{
     },
     framework::list_response,
     logical::{
-        ApiError,
+        ApiError, HandlerResult,
         Operation::{Delete, List, Read, Update},
         Response, ResponseBody,
         fields::{NoFields, Seconds},
@@ -402,11 +402,11 @@ impl ScheduleStatus {
     }
 }
 
-fn list_schedules(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn list_schedules(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> HandlerResult {
     list_response(txn.list_page(MountId::VAULT, &FOLDER, &call.request.page()?)?)
 }
 
-fn read_schedule(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn read_schedule(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> HandlerResult {
     let schedule = load(txn, schedule_name(call, CONFIG_PATH)?)?;
     Ok(ResponseBody::data(schedule.ok_or(ApiError::NotFound)?.to_json()))
 }
@@ -415,7 +415,7 @@ fn write_schedule(
     call: &Call<'_>,
     fields: (ScheduleFields, S3Fields),
     txn: &mut Transaction,
-) -> Result<ResponseBody, ApiError> {
+) -> HandlerResult {
     let name = schedule_name(call, CONFIG_PATH)?;
     let schedule = Schedule::read(fields, load(txn, name)?)?;
     if matches!(schedule.target, Target::Local { .. }) {
@@ -425,14 +425,14 @@ fn write_schedule(
     Ok(ResponseBody::NoContent)
 }
 
-fn delete_schedule(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn delete_schedule(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> HandlerResult {
     let name = schedule_name(call, CONFIG_PATH)?;
     txn.delete(MountId::VAULT, &below(FOLDER, name))?;
     txn.delete(MountId::VAULT, &below(STATUS, name))?;
     Ok(ResponseBody::NoContent)
 }
 
-fn read_status(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn read_status(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> HandlerResult {
     let name = schedule_name(call, STATUS_PATH)?;
     let schedule = load(txn, name)?.ok_or(ApiError::NotFound)?;
     Ok(ResponseBody::data(status(txn, name)?.to_json(&schedule)))

@@ -13,7 +13,7 @@ use crate::{
         },
     },
     logical::{
-        ApiError,
+        ApiError, HandlerResult,
         Operation::{Read, Update},
         Request, ResponseBody,
         fields::NoFields,
@@ -33,11 +33,11 @@ pub(in crate::core) fn routes() -> Vec<Route> {
     ]
 }
 
-async fn save(call: NodeCall<'_>, _: NoFields) -> Result<ResponseBody, ApiError> {
+async fn save(call: NodeCall<'_>, _: NoFields) -> HandlerResult {
     call.core.node.save_snapshot().await.map(ResponseBody::Download)
 }
 
-async fn restore(call: NodeCall<'_>, _: NoFields) -> Result<ResponseBody, ApiError> {
+async fn restore(call: NodeCall<'_>, _: NoFields) -> HandlerResult {
     call.core.restore_snapshot(call.request, call.context).await
 }
 
@@ -84,7 +84,7 @@ impl Core {
         &self,
         request: &Request,
         context: &RequestContext,
-    ) -> Result<ResponseBody, ApiError> {
+    ) -> HandlerResult {
         let upload = context.upload.as_ref();
         let upload =
             upload.ok_or_else(|| ApiError::invalid("the snapshot is expected in the request's body"))?;

@@ -12,7 +12,7 @@ use crate::{
         sys::status::ShareField,
     },
     logical::{
-        ApiError,
+        HandlerResult,
         Operation::{Delete, Read, Update},
         ResponseBody,
         fields::NoFields,
@@ -46,28 +46,25 @@ struct BeginFields {
     secret_threshold: u64,
 }
 
-fn status(call: &Call<'_>, _: NoFields, _: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn status(call: &Call<'_>, _: NoFields, _: &mut Transaction) -> HandlerResult {
     call.core.node.break_glass().map(ResponseBody::data)
 }
 
-async fn progress(call: NodeCall<'_>, _: NoFields) -> Result<ResponseBody, ApiError> {
+async fn progress(call: NodeCall<'_>, _: NoFields) -> HandlerResult {
     run(call, BreakGlassRequest::Progress(change(call))).await
 }
 
-async fn begin(call: NodeCall<'_>, fields: BeginFields) -> Result<ResponseBody, ApiError> {
+async fn begin(call: NodeCall<'_>, fields: BeginFields) -> HandlerResult {
     let (shares, threshold) = (fields.secret_shares, fields.secret_threshold);
     run(call, BreakGlassRequest::Begin { change: change(call), shares, threshold }).await
 }
 
-async fn cancel(call: NodeCall<'_>, _: NoFields) -> Result<ResponseBody, ApiError> {
+async fn cancel(call: NodeCall<'_>, _: NoFields) -> HandlerResult {
     run(call, BreakGlassRequest::Cancel(change(call))).await?;
     Ok(ResponseBody::NoContent)
 }
 
-async fn update(
-    call: NodeCall<'_>,
-    (share, sent): (ShareField, NonceField),
-) -> Result<ResponseBody, ApiError> {
+async fn update(call: NodeCall<'_>, (share, sent): (ShareField, NonceField)) -> HandlerResult {
     let (key, nonce) = (share.required()?, sent.nonce);
     run(call, BreakGlassRequest::Update { change: change(call), key, nonce }).await
 }
@@ -79,6 +76,6 @@ fn change(call: NodeCall<'_>) -> BreakGlassChange {
     }
 }
 
-async fn run(call: NodeCall<'_>, step: BreakGlassRequest) -> Result<ResponseBody, ApiError> {
+async fn run(call: NodeCall<'_>, step: BreakGlassRequest) -> HandlerResult {
     call.core.node.change_break_glass(step).await.map(ResponseBody::data_and_top_level)
 }

@@ -13,7 +13,7 @@ use crate::{
         pipeline::{Access, Call, Route, reads, route, writes},
     },
     logical::{
-        ApiError,
+        ApiError, HandlerResult,
         Operation::{Read, Update},
         ResponseBody,
         fields::{NoFields, Seconds},
@@ -54,7 +54,7 @@ struct RotationFields {
     interval: Option<Seconds>,
 }
 
-fn key_status(call: &Call<'_>, _: NoFields, _: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn key_status(call: &Call<'_>, _: NoFields, _: &mut Transaction) -> HandlerResult {
     let status = call.core.node.key_status().ok_or(ApiError::Sealed)?;
     Ok(ResponseBody::data_and_top_level(Map::from_iter([
         ("encryptions".to_owned(), status.encryptions.into()),
@@ -63,7 +63,7 @@ fn key_status(call: &Call<'_>, _: NoFields, _: &mut Transaction) -> Result<Respo
     ])))
 }
 
-fn read_config(_: &Call<'_>, _: NoFields, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn read_config(_: &Call<'_>, _: NoFields, txn: &mut Transaction) -> HandlerResult {
     let config = RotationConfig::load(txn)?;
     let interval = match config.interval_s {
         0 => json!(0),
@@ -76,11 +76,7 @@ fn read_config(_: &Call<'_>, _: NoFields, txn: &mut Transaction) -> Result<Respo
     ])))
 }
 
-fn write_config(
-    _: &Call<'_>,
-    fields: RotationFields,
-    txn: &mut Transaction,
-) -> Result<ResponseBody, ApiError> {
+fn write_config(_: &Call<'_>, fields: RotationFields, txn: &mut Transaction) -> HandlerResult {
     let mut config = RotationConfig::load(txn)?;
     config.change(fields)?;
     txn.store(&PATH, &config)?;

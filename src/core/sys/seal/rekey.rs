@@ -16,7 +16,7 @@ use crate::{
         sys::status::ShareField,
     },
     logical::{
-        ApiError,
+        ApiError, HandlerResult,
         Operation::{self, Delete, Read, Update},
         Request, ResponseBody,
         fields::NoFields,
@@ -83,68 +83,59 @@ struct GenerateRootFields {
     pgp_key: String,
 }
 
-async fn rekey_status(call: NodeCall<'_>, _: NoFields) -> Result<ResponseBody, ApiError> {
+async fn rekey_status(call: NodeCall<'_>, _: NoFields) -> HandlerResult {
     rekey(call, RekeyRequest::Status).await
 }
 
-async fn begin_rekey(call: NodeCall<'_>, fields: RekeyFields) -> Result<ResponseBody, ApiError> {
+async fn begin_rekey(call: NodeCall<'_>, fields: RekeyFields) -> HandlerResult {
     let RekeyFields { secret_shares: shares, secret_threshold: threshold, pgp_keys, backup, .. } = fields;
     let verify = fields.require_verification;
     rekey(call, RekeyRequest::Begin { shares, threshold, pgp_keys, backup, verify }).await
 }
 
-async fn cancel_rekey(call: NodeCall<'_>, sent: NonceField) -> Result<ResponseBody, ApiError> {
+async fn cancel_rekey(call: NodeCall<'_>, sent: NonceField) -> HandlerResult {
     rekey(call, RekeyRequest::Cancel { nonce: sent.nonce }).await.map(|_| ResponseBody::NoContent)
 }
 
-async fn update_rekey(
-    call: NodeCall<'_>,
-    (share, sent): (ShareField, NonceField),
-) -> Result<ResponseBody, ApiError> {
+async fn update_rekey(call: NodeCall<'_>, (share, sent): (ShareField, NonceField)) -> HandlerResult {
     rekey(call, RekeyRequest::Update { key: share.required()?, nonce: sent.nonce }).await
 }
 
-async fn verification_status(call: NodeCall<'_>, _: NoFields) -> Result<ResponseBody, ApiError> {
+async fn verification_status(call: NodeCall<'_>, _: NoFields) -> HandlerResult {
     rekey(call, RekeyRequest::Verification).await
 }
 
-async fn verify_share(
-    call: NodeCall<'_>,
-    (share, sent): (ShareField, NonceField),
-) -> Result<ResponseBody, ApiError> {
+async fn verify_share(call: NodeCall<'_>, (share, sent): (ShareField, NonceField)) -> HandlerResult {
     rekey(call, RekeyRequest::Verify { key: share.required()?, nonce: sent.nonce }).await
 }
 
-async fn restart_verification(call: NodeCall<'_>, sent: NonceField) -> Result<ResponseBody, ApiError> {
+async fn restart_verification(call: NodeCall<'_>, sent: NonceField) -> HandlerResult {
     rekey(call, RekeyRequest::RestartVerification { nonce: sent.nonce }).await
 }
 
-async fn root_status(call: NodeCall<'_>, _: NoFields) -> Result<ResponseBody, ApiError> {
+async fn root_status(call: NodeCall<'_>, _: NoFields) -> HandlerResult {
     generate_root(call, GenerateRootRequest::Status).await
 }
 
-async fn begin_root(call: NodeCall<'_>, fields: GenerateRootFields) -> Result<ResponseBody, ApiError> {
+async fn begin_root(call: NodeCall<'_>, fields: GenerateRootFields) -> HandlerResult {
     generate_root(call, GenerateRootRequest::Begin { otp: fields.otp, pgp_key: fields.pgp_key }).await
 }
 
-async fn cancel_root(call: NodeCall<'_>, sent: NonceField) -> Result<ResponseBody, ApiError> {
+async fn cancel_root(call: NodeCall<'_>, sent: NonceField) -> HandlerResult {
     generate_root(call, GenerateRootRequest::Cancel { nonce: sent.nonce }).await?;
     Ok(ResponseBody::NoContent)
 }
 
-async fn update_root(
-    call: NodeCall<'_>,
-    (share, sent): (ShareField, NonceField),
-) -> Result<ResponseBody, ApiError> {
+async fn update_root(call: NodeCall<'_>, (share, sent): (ShareField, NonceField)) -> HandlerResult {
     generate_root(call, GenerateRootRequest::Update { key: share.required()?, nonce: sent.nonce }).await
 }
 
-async fn rotate(call: NodeCall<'_>, _: NoFields) -> Result<ResponseBody, ApiError> {
+async fn rotate(call: NodeCall<'_>, _: NoFields) -> HandlerResult {
     call.core.node.rotate().await.map(|()| ResponseBody::NoContent)
 }
 
 /// Runs one step of replacing the key shares.
-async fn rekey(call: NodeCall<'_>, step: RekeyRequest) -> Result<ResponseBody, ApiError> {
+async fn rekey(call: NodeCall<'_>, step: RekeyRequest) -> HandlerResult {
     let NodeCall { core, request, context } = call;
     let target = match request.path.as_str().starts_with("sys/rekey-recovery-key/") {
         true => RekeyTarget::Recovery,
@@ -155,7 +146,7 @@ async fn rekey(call: NodeCall<'_>, step: RekeyRequest) -> Result<ResponseBody, A
 }
 
 /// Runs one step of generating a root token.
-async fn generate_root(call: NodeCall<'_>, step: GenerateRootRequest) -> Result<ResponseBody, ApiError> {
+async fn generate_root(call: NodeCall<'_>, step: GenerateRootRequest) -> HandlerResult {
     let NodeCall { core, request, context } = call;
     let result = core.node.generate_root(step, core.is_trusted(request, context).await?).await;
     answer(request, result.map(Value::Object))
@@ -178,7 +169,7 @@ impl Core {
     }
 }
 
-fn answer(request: &Request, result: Result<Value, ApiError>) -> Result<ResponseBody, ApiError> {
+fn answer(request: &Request, result: Result<Value, ApiError>) -> HandlerResult {
     match result {
         Ok(mut body) => {
             if request.operation != Operation::Update {

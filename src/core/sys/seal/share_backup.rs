@@ -15,7 +15,7 @@ use crate::{
         pipeline::{Access, Call, Route, reads, route, writes},
     },
     logical::{
-        ApiError,
+        ApiError, HandlerResult,
         Operation::{Delete, Read},
         Request, ResponseBody,
         fields::NoFields,
@@ -34,7 +34,7 @@ pub(in crate::core) fn routes() -> Vec<Route> {
     ]
 }
 
-fn read_backup(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn read_backup(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> HandlerResult {
     let (_, replica) = call.core.open()?;
     let term = replica.leadership().borrow().term;
     let backup = ShareBackup::load(target(call.request), term, txn)?;
@@ -42,7 +42,7 @@ fn read_backup(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> Result<Re
     Ok(ResponseBody::data_and_top_level(backup.to_json()))
 }
 
-fn delete_backup(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> Result<ResponseBody, ApiError> {
+fn delete_backup(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> HandlerResult {
     let target = target(call.request);
     txn.delete(MountId::VAULT, &unverified_path(target))?;
     txn.delete(MountId::VAULT, &path(target))?;
