@@ -14,6 +14,7 @@ use crate::{
     logical::{
         ApiError, HandlerResult, Request, ResponseBody,
         fields::{Pairs, parse_bool},
+        json,
         record::record,
         segments,
         time::rfc3339,
@@ -366,7 +367,7 @@ pub(crate) fn hash(name: &str, fields: HashFields, txn: &mut Transaction) -> Han
     let device = table.at(&format!("{name}/")).ok_or_else(|| unknown_device(name))?;
     let input = fields.input.ok_or_else(|| ApiError::invalid("the \"input\" parameter is empty"))?;
     let hash = Salt::new(&device.salt).hash(input.expose());
-    Ok(ResponseBody::data_and_top_level(Map::from_iter([("hash".to_owned(), hash.into())])))
+    Ok(ResponseBody::data_and_top_level(json::object([("hash", hash.into())])))
 }
 
 /// Handles requests to `sys/audit-key/<path>`: the keys and MACs that `audit verify` needs.
@@ -420,10 +421,10 @@ fn chain_fields(
             .collect();
         nodes.insert(name.name, heads.into());
     }
-    Ok(Map::from_iter([
-        ("file_path".to_owned(), file_path.into()),
-        ("key".to_owned(), hex::encode(key).into()),
-        ("nodes".to_owned(), nodes.into()),
+    Ok(json::object([
+        ("file_path", file_path.into()),
+        ("key", hex::encode(key).into()),
+        ("nodes", nodes.into()),
     ]))
 }
 
@@ -446,7 +447,7 @@ pub(crate) fn read_headers(name: &str, request: &Request, txn: &mut Transaction)
     let to_json = |(name, hmac): (&str, bool)| (name.to_owned(), json!({ "hmac": hmac }));
     if name.is_empty() {
         let all: Map<String, Value> = table.recorded_headers().map(to_json).collect();
-        return Ok(ResponseBody::data_and_top_level(Map::from_iter([("headers".to_owned(), all.into())])));
+        return Ok(ResponseBody::data_and_top_level(json::object([("headers", all.into())])));
     }
     // Terraform's provider expects the name as it was sent, and this error message.
     let found = table.recorded_headers().find(|(known, _)| *known == name);

@@ -5,7 +5,6 @@ use std::sync::LazyLock;
 use bincode::{Decode, Encode};
 use schemars::JsonSchema;
 use serde::Deserialize;
-use serde_json::Map;
 
 use crate::{
     framework::{Access, Description, Engine, EngineRequest, MountView, reads, route, writes},
@@ -14,6 +13,7 @@ use crate::{
         Operation::{Read, Update},
         ResponseBody,
         fields::Ttl,
+        json,
         record::record,
         uuid,
     },
@@ -71,14 +71,14 @@ fn invite(request: &EngineRequest<'_>, fields: InviteFields, view: &mut MountVie
     let path = ["code", &record_name(request, &code)?];
     view.put(&path, &Invitation { expires_ms })?;
     view.schedule(expires_ms, &path)?;
-    Ok(ResponseBody::data(Map::from_iter([("code".to_owned(), code.into())])))
+    Ok(ResponseBody::data(json::object([("code", code.into())])))
 }
 
 fn check(request: &EngineRequest<'_>, fields: CheckFields, view: &mut MountView) -> HandlerResult {
     let found = view.get::<Invitation>(&["code", &record_name(request, fields.code.expose())?])?;
     // A task can run late, so the handler checks the time, too.
     let valid = found.is_some_and(|invitation| invitation.expires_ms > view.now_ms());
-    Ok(ResponseBody::data(Map::from_iter([("valid".to_owned(), valid.into())])))
+    Ok(ResponseBody::data(json::object([("valid", valid.into())])))
 }
 
 /// Records are named by a keyed hash, so that no path or log message has the code.

@@ -16,6 +16,7 @@ use crate::{
     logical::{
         ApiError,
         fields::{Ttl, parse_value},
+        json,
         record::record,
     },
     secret::random_array,
@@ -219,7 +220,7 @@ pub fn locked_users<'m>(
             "namespace_id": "root", "namespace_path": "", "counts": total, "mount_accessors": accessors
         }]),
     };
-    Ok(Map::from_iter([("by_namespace".to_owned(), namespaces), ("total".to_owned(), total.into())]))
+    Ok(json::object([("by_namespace", namespaces), ("total", total.into())]))
 }
 
 /// Ends the lockout of the user `name`.

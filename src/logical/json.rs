@@ -9,6 +9,8 @@
 //! - An object whose first key is `serde_json`'s private marker for numbers stays an object.
 //!   Otherwise a client could store one value and read another.
 //!
+//! [`object`] and [`into_object`] build the objects of responses.
+//!
 //! Errors name a position and never quote the document, because it may hold secrets.
 
 use std::{fmt, hint::black_box};
@@ -83,6 +85,19 @@ pub fn parse(input: &[u8]) -> Result<Value, JsonError> {
 /// The argument is the number of bytes that the parsed document needs in addition to its text.
 pub fn parse_with_memory(input: &[u8], reserve: &mut dyn FnMut(usize) -> bool) -> Result<Value, JsonError> {
     Limits { values_left: MAX_VALUES, unique_keys: true, reserve, unreserved: 0, error: None }.parse(input)
+}
+
+/// Builds a JSON object. Unlike `json!`, it moves the values, so it leaves no copy of a secret.
+pub fn object<const N: usize>(fields: [(&str, Value); N]) -> Map<String, Value> {
+    fields.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
+}
+
+/// Returns the fields of an object, such as one from `json!({ .. })`. Other values have none.
+pub fn into_object(value: Value) -> Map<String, Value> {
+    match value {
+        Value::Object(fields) => fields,
+        _ => Map::new(),
+    }
 }
 
 /// Overwrites every string in the JSON values with zeros. Numbers stay as they are.

@@ -288,9 +288,7 @@ impl ResponseBody {
         if names.is_empty() {
             return Err(ApiError::NotFound);
         }
-        let mut data = Map::new();
-        data.insert("keys".to_owned(), Value::from(names));
-        Ok(Self::data(data))
+        Ok(Self::data(json::object([("keys", names.into())])))
     }
 
     /// Returns the token that was created or renewed, if the response has one.

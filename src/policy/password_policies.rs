@@ -8,13 +8,13 @@ use std::{
 use bincode::{Decode, Encode};
 use schemars::JsonSchema;
 use serde::Deserialize;
-use serde_json::{Map, Value};
+use serde_json::Value;
 use zeroize::Zeroizing;
 
 use crate::{
     barrier::MountId,
     config::hcl,
-    logical::{ApiError, HandlerResult, Request, ResponseBody, record::record},
+    logical::{ApiError, HandlerResult, Request, ResponseBody, json, record::record},
     secret::fill_random,
     state::{Transaction, blocking_if},
 };
@@ -210,7 +210,7 @@ pub(crate) fn read(request: &Request, txn: &mut Transaction) -> HandlerResult {
     } else {
         ("policy", text)
     };
-    Ok(ResponseBody::data(Map::from_iter([(field.to_owned(), Value::from(value))])))
+    Ok(ResponseBody::data(json::object([(field, Value::from(value))])))
 }
 
 /// Stores a password policy.

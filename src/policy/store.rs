@@ -4,12 +4,12 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bincode::{Decode, Encode};
 use schemars::JsonSchema;
 use serde::Deserialize;
-use serde_json::{Map, Value};
+use serde_json::Value;
 
 use super::{builtin, cache::EPOCH_PATH, parse::Policy};
 use crate::{
     barrier::MountId,
-    logical::{ApiError, HandlerResult, Request, ResponseBody, record::record},
+    logical::{ApiError, HandlerResult, Request, ResponseBody, json, record::record},
     state::Transaction,
 };
 
@@ -83,8 +83,7 @@ pub(crate) fn read(request: &Request, txn: &mut Transaction) -> HandlerResult {
     let (name, old) = (name_of(request), is_old(request));
     let text = text(name, txn)?.ok_or(ApiError::NotFound)?;
     let field = if old { "rules" } else { "policy" };
-    let data =
-        Map::from_iter([("name".to_owned(), Value::from(name)), (field.to_owned(), Value::from(text))]);
+    let data = json::object([("name", Value::from(name)), (field, Value::from(text))]);
     Ok(if old { ResponseBody::data_and_top_level(data) } else { ResponseBody::data(data) })
 }
 
@@ -98,7 +97,7 @@ pub(crate) fn list(request: &Request, txn: &mut Transaction) -> HandlerResult {
     names.extend([DEFAULT.to_owned(), ROOT.to_owned()]);
     names.sort_unstable();
     names.dedup();
-    let mut data = Map::from_iter([("keys".to_owned(), Value::from(names.clone()))]);
+    let mut data = json::object([("keys", Value::from(names.clone()))]);
     if !is_old(request) {
         return Ok(ResponseBody::data(data));
     }

@@ -13,7 +13,7 @@ use keystead_storage::{RecordKey, Version};
 use parking_lot::Mutex;
 use schemars::JsonSchema;
 use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::{
     MAX_QUOTAS,
@@ -22,7 +22,7 @@ use super::{
 };
 use crate::{
     barrier::MountId,
-    logical::{ApiError, HandlerResult, ResponseBody, record::record},
+    logical::{ApiError, HandlerResult, ResponseBody, json, record::record},
     secret::random_array,
     state::{MountTable, Transaction, record_key},
     token::{TokenHash, TokenRecord, TokenType},
@@ -283,12 +283,9 @@ fn quota_response(quota: &LeaseQuota, up_to_date: bool, txn: &Transaction) -> Ha
         "role": quota.scope.role(),
         "type": "lease-count",
     });
-    let Value::Object(response) = response else {
-        return Err(ApiError::internal("showing a quota", &"not an object"));
-    };
     let warning = "Quotas have changed. Existing leases are still being counted.";
     let warnings = if up_to_date { Vec::new() } else { vec![warning.to_owned()] };
-    Ok(ResponseBody::data(response).with_warnings(warnings))
+    Ok(ResponseBody::data(json::into_object(response)).with_warnings(warnings))
 }
 
 /// Updates the paths of lease count quotas after a mount was moved from `from` to `to`.

@@ -7,7 +7,7 @@ use bincode::{Decode, Encode};
 use keystead_limits::LogRateLimiter;
 use schemars::JsonSchema;
 use serde::Deserialize;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use super::{
     MAX_QUOTAS,
@@ -19,6 +19,7 @@ use crate::{
         ApiError, HandlerResult, Operation, Request, ResponseBody,
         client_address::ip,
         fields::{Seconds, parse_value},
+        json,
         record::record,
     },
     state::{MountTable, Transaction},
@@ -265,10 +266,8 @@ pub(crate) fn list(txn: &mut Transaction) -> HandlerResult {
 /// Responds with a rate limit quota.
 pub(crate) fn read(name: &str, txn: &mut Transaction) -> HandlerResult {
     let limits = RateLimits::load(txn)?;
-    match limits.quotas.iter().find(|quota| quota.name == name).ok_or(ApiError::NotFound)?.to_json() {
-        Value::Object(body) => Ok(ResponseBody::data(body)),
-        _ => Err(ApiError::internal("showing a quota", &"not an object")),
-    }
+    let quota = limits.quotas.iter().find(|quota| quota.name == name).ok_or(ApiError::NotFound)?;
+    Ok(ResponseBody::data(json::into_object(quota.to_json())))
 }
 
 /// Deletes a rate limit quota.
@@ -351,11 +350,11 @@ pub(crate) fn too_many_quotas() -> ApiError {
 pub(crate) fn read_config(txn: &mut Transaction) -> HandlerResult {
     let limits = RateLimits::load(txn)?;
     let [relative, absolute] = limits.exempt;
-    Ok(ResponseBody::data(Map::from_iter([
-        (EXEMPT_FIELDS[1].to_owned(), (!absolute.is_empty()).then_some(absolute).into()),
-        ("enable_rate_limit_audit_logging".to_owned(), limits.audit.into()),
-        ("enable_rate_limit_response_headers".to_owned(), limits.headers.into()),
-        (EXEMPT_FIELDS[0].to_owned(), relative.into()),
+    Ok(ResponseBody::data(json::object([
+        (EXEMPT_FIELDS[1], (!absolute.is_empty()).then_some(absolute).into()),
+        ("enable_rate_limit_audit_logging", limits.audit.into()),
+        ("enable_rate_limit_response_headers", limits.headers.into()),
+        (EXEMPT_FIELDS[0], relative.into()),
     ])))
 }
 

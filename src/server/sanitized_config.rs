@@ -2,7 +2,10 @@
 
 use serde_json::{Map, Value, json};
 
-use crate::config::{ListenerConfig, LogFormat, SealStanza, SealStanzaKind, ServerConfig, StorageConfig};
+use crate::{
+    config::{ListenerConfig, LogFormat, SealStanza, SealStanzaKind, ServerConfig, StorageConfig},
+    logical::json,
+};
 
 /// Returns the configuration as JSON, without secrets.
 /// New keys are omitted until they are added here, so that no secret is shown by mistake.
@@ -18,7 +21,7 @@ pub fn document(config: &ServerConfig, api_addr: &str, cluster_addr: &str) -> Ma
         let size = raft.max_entry_size_bytes.map(|bytes| bytes.to_string()).unwrap_or_default();
         storage["raft"] = json!({ "max_entry_size": size });
     }
-    let document = json!({
+    json::into_object(json!({
         "api_addr": api_addr,
         "cache_size": config.cache_size.unwrap_or(0),
         "cluster_addr": cluster_addr,
@@ -50,11 +53,7 @@ pub fn document(config: &ServerConfig, api_addr: &str, cluster_addr: &str) -> Ma
         "raw_storage_endpoint": false,
         "seals": seals(config),
         "storage": storage,
-    });
-    match document {
-        Value::Object(map) => map,
-        _ => Map::new(),
-    }
+    }))
 }
 
 fn seals(config: &ServerConfig) -> Vec<Value> {

@@ -11,7 +11,9 @@ use super::{
 };
 use crate::{
     config::IpRange,
-    logical::{ApiError, client_address::without_host_masks, fields::Ttl, glob_matches, record::record},
+    logical::{
+        ApiError, client_address::without_host_masks, fields::Ttl, glob_matches, json, record::record,
+    },
     state::Transaction,
 };
 
@@ -246,7 +248,7 @@ impl TokenRole {
             "token_period": self.period_s,
             "token_type": kind,
         });
-        let Value::Object(mut response) = response else { return Map::new() };
+        let mut response = json::into_object(response);
         // As in Vault, these fields are omitted unless they are set.
         if !self.bound_cidrs.is_empty() {
             response.insert("token_bound_cidrs".to_owned(), self.bound_cidrs.clone().into());

@@ -11,7 +11,7 @@ use crate::{
     logical::{
         ApiError, HandlerResult, ResponseBody,
         fields::{self, AnyFields, NoFields, Ttl},
-        new_request_id,
+        json, new_request_id,
         record::record,
         uuid,
     },
@@ -162,12 +162,12 @@ impl Role {
 
     fn to_json(&self) -> Map<String, Value> {
         let ranges = self.token.list_json("secret_id_bound_cidrs", &self.secret_id_bound_cidrs);
-        let mut data = Map::from_iter([
-            ("bind_secret_id".to_owned(), self.bind_secret_id.into()),
-            ("local_secret_ids".to_owned(), self.local_secret_ids.into()),
-            ("secret_id_bound_cidrs".to_owned(), ranges),
-            ("secret_id_num_uses".to_owned(), self.secret_id_num_uses.into()),
-            ("secret_id_ttl".to_owned(), self.secret_id_ttl_s.into()),
+        let mut data = json::object([
+            ("bind_secret_id", self.bind_secret_id.into()),
+            ("local_secret_ids", self.local_secret_ids.into()),
+            ("secret_id_bound_cidrs", ranges),
+            ("secret_id_num_uses", self.secret_id_num_uses.into()),
+            ("secret_id_ttl", self.secret_id_ttl_s.into()),
         ]);
         self.token.add_to(&mut data);
         data
@@ -281,7 +281,7 @@ pub(super) fn delete(request: &EngineRequest<'_>, _: NoFields, view: &mut MountV
 /// Returns the role ID of a role.
 pub(super) fn read_role_id(request: &EngineRequest<'_>, _: NoFields, view: &mut MountView) -> HandlerResult {
     let role = find(request, view)?.ok_or(ApiError::NotFound)?;
-    Ok(ResponseBody::data(Map::from_iter([("role_id".to_owned(), role.role_id.into())])))
+    Ok(ResponseBody::data(json::object([("role_id", role.role_id.into())])))
 }
 
 /// Replaces the role ID of a role.
@@ -344,7 +344,7 @@ pub(super) fn reset_field(request: &EngineRequest<'_>, _: NoFields, view: &mut M
     let mut role = role_in_path(request, view)?;
     let default = Role::new("").to_json().remove(json_name).filter(|value| !value.is_null());
     let default = default.unwrap_or_else(|| Value::Array(Vec::new()));
-    role.change(fields::parse(&Map::from_iter([(field.to_owned(), default)]))?)?;
+    role.change(fields::parse(&json::object([(field, default)]))?)?;
     role.store(view)?;
     Ok(ResponseBody::NoContent)
 }

@@ -98,19 +98,16 @@ record!(AccessorTarget);
 
 impl SecretId {
     fn to_json(&self) -> Map<String, Value> {
-        Map::from_iter([
-            ("cidr_list".to_owned(), json!(self.cidrs)),
-            ("creation_time".to_owned(), rfc3339(self.created_ms).into()),
-            (
-                "expiration_time".to_owned(),
-                self.expires_ms.map_or_else(|| ZERO_TIME.to_owned(), rfc3339).into(),
-            ),
-            ("last_updated_time".to_owned(), rfc3339(self.updated_ms).into()),
-            ("metadata".to_owned(), json!(self.metadata)),
-            ("secret_id_accessor".to_owned(), self.accessor.clone().into()),
-            ("secret_id_num_uses".to_owned(), self.uses_left.into()),
-            ("secret_id_ttl".to_owned(), self.ttl_s.into()),
-            ("token_bound_cidrs".to_owned(), json!(self.token_cidrs)),
+        json::object([
+            ("cidr_list", json!(self.cidrs)),
+            ("creation_time", rfc3339(self.created_ms).into()),
+            ("expiration_time", self.expires_ms.map_or_else(|| ZERO_TIME.to_owned(), rfc3339).into()),
+            ("last_updated_time", rfc3339(self.updated_ms).into()),
+            ("metadata", json!(self.metadata)),
+            ("secret_id_accessor", self.accessor.clone().into()),
+            ("secret_id_num_uses", self.uses_left.into()),
+            ("secret_id_ttl", self.ttl_s.into()),
+            ("token_bound_cidrs", json!(self.token_cidrs)),
         ])
     }
 }
@@ -258,11 +255,11 @@ fn create(
     if let Some(end) = secret_id.expires_ms {
         view.schedule(end, &[&folder, &hex::encode(hash)])?;
     }
-    Ok(ResponseBody::data(Map::from_iter([
-        ("secret_id".to_owned(), secret.into()),
-        ("secret_id_accessor".to_owned(), secret_id.accessor.into()),
-        ("secret_id_num_uses".to_owned(), num_uses.into()),
-        ("secret_id_ttl".to_owned(), ttl_s.into()),
+    Ok(ResponseBody::data(json::object([
+        ("secret_id", secret.into()),
+        ("secret_id_accessor", secret_id.accessor.into()),
+        ("secret_id_num_uses", num_uses.into()),
+        ("secret_id_ttl", ttl_s.into()),
     ])))
 }
 

@@ -34,6 +34,7 @@ use crate::{
         ResponseBody,
         client_address::matches_cidrs,
         fields::NoFields,
+        json,
         record::record,
     },
     state::Parsed,
@@ -162,12 +163,12 @@ impl Config {
 
 fn read_config(_request: &EngineRequest<'_>, _: NoFields, view: &mut MountView) -> HandlerResult {
     let config = Config::load(view)?;
-    Ok(ResponseBody::data(Map::from_iter([
-        ("disable_binding".to_owned(), config.disable_binding.into()),
-        ("enable_identity_alias_metadata".to_owned(), false.into()),
-        ("enable_metadata_on_failures".to_owned(), false.into()),
-        ("ocsp_cache_size".to_owned(), 0.into()),
-        ("role_cache_size".to_owned(), 0.into()),
+    Ok(ResponseBody::data(json::object([
+        ("disable_binding", config.disable_binding.into()),
+        ("enable_identity_alias_metadata", false.into()),
+        ("enable_metadata_on_failures", false.into()),
+        ("ocsp_cache_size", 0.into()),
+        ("role_cache_size", 0.into()),
     ])))
 }
 

@@ -16,7 +16,7 @@ use crate::{
     logical::{
         ApiError, HandlerResult, ResponseBody,
         fields::{NoFields, Ttl},
-        glob_matches,
+        glob_matches, json,
         record::record,
     },
 };
@@ -239,18 +239,18 @@ impl Role {
     }
 
     fn to_json(&self, organizations: &[String]) -> Map<String, Value> {
-        let mut data = Map::from_iter([
-            ("certificate".to_owned(), self.pem.clone().into()),
-            ("display_name".to_owned(), self.display_name.clone().into()),
-            (ORGANIZATIONS.to_owned(), self.token.list_json(ORGANIZATIONS, organizations)),
+        let mut data = json::object([
+            ("certificate", self.pem.clone().into()),
+            ("display_name", self.display_name.clone().into()),
+            (ORGANIZATIONS, self.token.list_json(ORGANIZATIONS, organizations)),
             // Vault's defaults. They have no effect without OCSP.
-            ("ocsp_ca_certificates".to_owned(), "".into()),
-            ("ocsp_enabled".to_owned(), false.into()),
-            ("ocsp_fail_open".to_owned(), false.into()),
-            ("ocsp_max_retries".to_owned(), 4.into()),
-            ("ocsp_query_all_servers".to_owned(), false.into()),
-            (OCSP_SERVERS.to_owned(), self.token.list_json(OCSP_SERVERS, &[])),
-            ("ocsp_this_update_max_age".to_owned(), 0.into()),
+            ("ocsp_ca_certificates", "".into()),
+            ("ocsp_enabled", false.into()),
+            ("ocsp_fail_open", false.into()),
+            ("ocsp_max_retries", 4.into()),
+            ("ocsp_query_all_servers", false.into()),
+            (OCSP_SERVERS, self.token.list_json(OCSP_SERVERS, &[])),
+            ("ocsp_this_update_max_age", 0.into()),
         ]);
         for (name, list) in [
             ("allowed_names", &self.allowed_names),

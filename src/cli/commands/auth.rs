@@ -6,7 +6,10 @@ use super::{
     logical::trim_path,
     secrets::{list, options, remount, restore},
 };
-use crate::cli::{Command, Flag, Invocation, Kind, Outcome, duration::GoDuration};
+use crate::{
+    cli::{Command, Flag, Invocation, Kind, Outcome, duration::GoDuration},
+    logical::json,
+};
 
 const TOKEN_TYPE: Flag = Flag::new("token-type", Kind::Text, "Type of the tokens that the method issues.");
 
@@ -135,10 +138,10 @@ fn enable(invocation: &mut Invocation<'_, '_>) -> Outcome {
     let kind = options::mount_type(flags, &invocation.args[0]);
     let path = flags.text("path").map(trim_path).filter(|path| !path.is_empty()).unwrap_or(&kind).to_owned();
     let ttl = |flag| flags.go_duration(flag).unwrap_or(GoDuration(0)).to_string();
-    let mut config = Map::from_iter([
-        ("default_lease_ttl".to_owned(), ttl("default-lease-ttl").into()),
-        ("max_lease_ttl".to_owned(), ttl("max-lease-ttl").into()),
-        ("options".to_owned(), Value::Null),
+    let mut config = json::object([
+        ("default_lease_ttl", ttl("default-lease-ttl").into()),
+        ("max_lease_ttl", ttl("max-lease-ttl").into()),
+        ("options", Value::Null),
     ]);
     options::add_given(flags, &mut config);
     if let Some(kind) = flags.text("token-type") {
@@ -177,10 +180,10 @@ fn tune(invocation: &mut Invocation<'_, '_>) -> Outcome {
     let path = trim_path(&invocation.args[0]).to_owned();
     let flags = &invocation.flags;
     let ttl = |flag: &str| flags.go_duration(flag).filter(|ttl| ttl.0 != 0).map(|ttl| ttl.to_string());
-    let mut body = Map::from_iter([
-        ("default_lease_ttl".to_owned(), ttl("default-lease-ttl").unwrap_or_default().into()),
-        ("max_lease_ttl".to_owned(), ttl("max-lease-ttl").unwrap_or_default().into()),
-        ("options".to_owned(), options::options(flags)),
+    let mut body = json::object([
+        ("default_lease_ttl", ttl("default-lease-ttl").unwrap_or_default().into()),
+        ("max_lease_ttl", ttl("max-lease-ttl").unwrap_or_default().into()),
+        ("options", options::options(flags)),
     ]);
     for (flag, field) in [("description", "description"), ("token-type", "token_type")] {
         if let Some(text) = flags.text(flag) {

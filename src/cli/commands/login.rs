@@ -10,6 +10,7 @@ use crate::{
         token_helper::TokenHelper, ui::wrap,
     },
     client::Token,
+    logical::json,
 };
 
 /// Definition of the `login` command.
@@ -267,15 +268,15 @@ fn ask_for(invocation: &mut Invocation<'_, '_>, what: &str) -> Result<Zeroizing<
 fn auth_from_lookup(data: Map<String, Value>) -> Map<String, Value> {
     let value = |key: &str| data.get(key).cloned();
     let policies = value("policies").unwrap_or(Value::Null);
-    Map::from_iter([
-        ("client_token".to_owned(), value("id").unwrap_or_default()),
-        ("accessor".to_owned(), value("accessor").unwrap_or_default()),
-        ("policies".to_owned(), policies.clone()),
-        ("token_policies".to_owned(), policies),
-        ("identity_policies".to_owned(), value("identity_policies").unwrap_or_default()),
-        ("metadata".to_owned(), value("meta").unwrap_or_default()),
-        ("lease_duration".to_owned(), value("ttl").unwrap_or(json!(0))),
-        ("renewable".to_owned(), value("renewable").unwrap_or(json!(false))),
+    json::object([
+        ("client_token", value("id").unwrap_or_default()),
+        ("accessor", value("accessor").unwrap_or_default()),
+        ("policies", policies.clone()),
+        ("token_policies", policies),
+        ("identity_policies", value("identity_policies").unwrap_or_default()),
+        ("metadata", value("meta").unwrap_or_default()),
+        ("lease_duration", value("ttl").unwrap_or(json!(0))),
+        ("renewable", value("renewable").unwrap_or(json!(false))),
     ])
 }
 

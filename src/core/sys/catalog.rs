@@ -14,7 +14,7 @@ use crate::{
         Operation::{self, Delete, List, Read, Update},
         Request, ResponseBody,
         fields::NoFields,
-        segments,
+        json, segments,
         time::rfc3339,
         uuid,
     },
@@ -175,7 +175,7 @@ fn counter_config(_: &Call<'_>, _: NoFields, _: &mut Transaction) -> HandlerResu
         "reporting_enabled": false,
         "retention_months": 48,
     });
-    Ok(ResponseBody::data(config.as_object().cloned().unwrap_or_default()))
+    Ok(ResponseBody::data(json::into_object(config)))
 }
 
 /// Clients are not counted, so every number is 0.
@@ -191,7 +191,7 @@ fn activity(_: &Call<'_>, fields: ActivityFields, txn: &mut Transaction) -> Hand
         },
     });
     let warning = "Clients are not counted yet: all numbers are 0.".to_owned();
-    Ok(ResponseBody::data(activity.as_object().cloned().unwrap_or_default()).with_warnings(vec![warning]))
+    Ok(ResponseBody::data(json::into_object(activity)).with_warnings(vec![warning]))
 }
 
 #[cfg(test)]

@@ -4,20 +4,20 @@ use std::fs;
 
 use serde_json::{Map, Value, json};
 
-use crate::logical::time::rfc3339;
+use crate::logical::{json, time::rfc3339};
 
 /// Returns host name, processors, memory and disk space of this machine, as JSON fields.
 ///
 /// Unknown values are left out.
 pub(super) fn info() -> Map<String, Value> {
     let now_ms = keystead_raft::wall_ms();
-    let mut data = Map::new();
-    data.insert("timestamp".to_owned(), rfc3339(now_ms).into());
-    data.insert("host".to_owned(), host(now_ms));
-    data.insert("cpu".to_owned(), cpus(&read("/proc/cpuinfo")));
-    data.insert("memory".to_owned(), memory(&read("/proc/meminfo")));
-    data.insert("disk".to_owned(), disk());
-    data
+    json::object([
+        ("timestamp", rfc3339(now_ms).into()),
+        ("host", host(now_ms)),
+        ("cpu", cpus(&read("/proc/cpuinfo"))),
+        ("memory", memory(&read("/proc/meminfo"))),
+        ("disk", disk()),
+    ])
 }
 
 fn read(path: &str) -> String {

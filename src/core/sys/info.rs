@@ -22,7 +22,7 @@ use crate::{
         Operation::{Delete, List, Read, Update},
         ResponseBody,
         fields::NoFields,
-        go_json,
+        go_json, json,
         time::rfc3339,
     },
     state::Transaction,
@@ -88,11 +88,11 @@ async fn in_flight_requests(call: NodeCall<'_>, _: NoFields) -> HandlerResult {
 }
 
 fn namespaces(_: &Call<'_>, _: NoFields, _: &mut Transaction) -> HandlerResult {
-    Ok(ResponseBody::data(Map::from_iter([("keys".to_owned(), json!([""]))])))
+    Ok(ResponseBody::data(json::object([("keys", json!([""]))])))
 }
 
 async fn replication_status(_: NodeCall<'_>, _: NoFields) -> HandlerResult {
-    Ok(ResponseBody::data(Map::from_iter([("mode".to_owned(), "disabled".into())])))
+    Ok(ResponseBody::data(json::object([("mode", "disabled".into())])))
 }
 
 /// Leases that cannot be revoked. There are none, because no lease depends on another system.
@@ -146,7 +146,7 @@ fn ha_status(call: &Call<'_>, _: NoFields, _: &mut Transaction) -> HandlerResult
             })
         })
         .collect();
-    Ok(ResponseBody::data_and_top_level(Map::from_iter([("nodes".to_owned(), nodes)])))
+    Ok(ResponseBody::data_and_top_level(json::object([("nodes", nodes)])))
 }
 
 /// Returns the logger in the path of a request. `None` for all loggers.
@@ -189,10 +189,7 @@ fn version_history(call: &Call<'_>, _: NoFields, _: &mut Transaction) -> Handler
         "previous_version": null,
         "timestamp_installed": rfc3339(installed_ms),
     } });
-    Ok(ResponseBody::data(Map::from_iter([
-        ("key_info".to_owned(), info),
-        ("keys".to_owned(), json!([VERSION])),
-    ])))
+    Ok(ResponseBody::data(json::object([("key_info", info), ("keys", json!([VERSION]))])))
 }
 
 /// Handles `path-help`: describes a path and the paths below it.

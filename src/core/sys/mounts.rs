@@ -25,6 +25,7 @@ use crate::{
         Operation::{Delete, Read, Update},
         ResponseBody,
         fields::NoFields,
+        json,
         time::rfc3339,
         uuid,
     },
@@ -128,7 +129,7 @@ fn read_mount(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> HandlerRes
         })
     })?;
     if !is_tune {
-        return shown(mount.to_json());
+        return Ok(ResponseBody::data_and_top_level(json::into_object(mount.to_json())));
     }
     let mut shown = mount_settings::tuned_json(mount, call.core.lease_limits());
     if has_lockout(mount) {
@@ -276,10 +277,7 @@ fn visible_mounts(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> Handle
             shown.insert(path.to_owned(), few);
         }
     }
-    Ok(ResponseBody::data(Map::from_iter([
-        ("auth".to_owned(), Value::Object(auth)),
-        ("secret".to_owned(), Value::Object(secret)),
-    ])))
+    Ok(ResponseBody::data(json::object([("auth", Value::Object(auth)), ("secret", Value::Object(secret))])))
 }
 
 fn visible_mount(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> HandlerResult {
@@ -333,24 +331,14 @@ fn remount(_: &Call<'_>, fields: RemountFields, txn: &mut Transaction) -> Handle
     }
     let id = uuid::random();
     MountMove { id: id.clone(), from, to }.store(txn)?;
-    Ok(ResponseBody::data_and_top_level(Map::from_iter([("migration_id".to_owned(), id.into())])))
+    Ok(ResponseBody::data_and_top_level(json::object([("migration_id", id.into())])))
 }
 
 fn remount_status(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> HandlerResult {
     let id = call.path_below("sys/remount/status");
     let found = MountMove::load_all(txn)?.into_iter().find(|made| made.id == id).ok_or(ApiError::NotFound)?;
     let info = json!({ "source_mount": found.from, "status": "success", "target_mount": found.to });
-    Ok(ResponseBody::data(Map::from_iter([
-        ("migration_id".to_owned(), found.id.into()),
-        ("migration_info".to_owned(), info),
-    ])))
-}
-
-fn shown(value: Value) -> HandlerResult {
-    match value {
-        Value::Object(map) => Ok(ResponseBody::data_and_top_level(map)),
-        _ => Err(ApiError::internal("showing a mount", &"not an object")),
-    }
+    Ok(ResponseBody::data(json::object([("migration_id", found.id.into()), ("migration_info", info)])))
 }
 
 fn as_mount_path(path: &str) -> String {
@@ -390,7 +378,7 @@ fn restore_removed(_: &Call<'_>, fields: RestoreFields, txn: &mut Transaction) -
         method.map_or(Ok(()), |method| restore_method(method, txn))?;
         request_recount(txn)?;
     }
-    Ok(ResponseBody::data(Map::from_iter([("path".to_owned(), path.into())])))
+    Ok(ResponseBody::data(json::object([("path", path.into())])))
 }
 
 fn delete_removed(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> HandlerResult {

@@ -5,7 +5,7 @@
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value};
+use serde_json::Value;
 
 use crate::{
     core::{
@@ -21,7 +21,7 @@ use crate::{
         Operation::{Read, Update},
         ResponseBody,
         fields::{AnyFields, NoFields},
-        go_json,
+        go_json, json,
         time::{ZERO_TIME, rfc3339},
     },
     secret::SecretString,
@@ -353,7 +353,7 @@ fn seal_wraps(wraps: &[SealWrap]) -> ResponseBody {
             })
         })
         .collect();
-    ResponseBody::data(Map::from_iter([("seals".to_owned(), seals.into())]))
+    ResponseBody::data(json::object([("seals", seals.into())]))
 }
 
 /// The response of `sys/seal-backend-status`, as in Vault 1.16.

@@ -3,13 +3,13 @@
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use schemars::JsonSchema;
 use serde::Deserialize;
-use serde_json::{Map, Value};
+use serde_json::Value;
 use sha2::Digest;
 use zeroize::Zeroizing;
 
 use crate::{
     core::pipeline::{Access, Route, reads, route},
-    logical::{ApiError, HandlerResult, Operation::Update, ResponseBody},
+    logical::{ApiError, HandlerResult, Operation::Update, ResponseBody, json},
     secret::{SecretString, fill_random},
 };
 
@@ -128,7 +128,7 @@ fn hash(below: &str, fields: HashFields) -> HandlerResult {
 }
 
 fn one(name: &str, text: String) -> ResponseBody {
-    ResponseBody::data(Map::from_iter([(name.to_owned(), Value::from(text))]))
+    ResponseBody::data(json::object([(name, Value::from(text))]))
 }
 
 #[cfg(test)]

@@ -23,7 +23,7 @@ use serde_json::{Map, Value, json};
 use crate::{
     framework::MountView,
     logical::{
-        ApiError,
+        ApiError, json,
         record::{kind, record},
         time::{go_duration, rfc3339},
     },
@@ -303,13 +303,13 @@ impl Metadata {
 
     /// Returns the metadata of one version, as `data/<key>` shows it.
     pub fn version_json(&self, number: u64, version: &VersionMeta) -> Map<String, Value> {
-        let mut map = Map::new();
-        map.insert("created_time".to_owned(), rfc3339(version.created_ms).into());
-        map.insert("custom_metadata".to_owned(), self.custom_json());
-        map.insert("deletion_time".to_owned(), version.deletion_time().into());
-        map.insert("destroyed".to_owned(), version.destroyed.into());
-        map.insert("version".to_owned(), number.into());
-        map
+        json::object([
+            ("created_time", rfc3339(version.created_ms).into()),
+            ("custom_metadata", self.custom_json()),
+            ("deletion_time", version.deletion_time().into()),
+            ("destroyed", version.destroyed.into()),
+            ("version", number.into()),
+        ])
     }
 
     /// Returns the metadata of a key, as `metadata/<key>` shows it.
@@ -325,17 +325,17 @@ impl Metadata {
                 (number.to_string(), json)
             })
             .collect();
-        let mut map = Map::new();
-        map.insert("cas_required".to_owned(), self.cas_required.into());
-        map.insert("created_time".to_owned(), rfc3339(self.created_ms).into());
-        map.insert("current_version".to_owned(), self.current_version.into());
-        map.insert("custom_metadata".to_owned(), self.custom_json());
-        map.insert("delete_version_after".to_owned(), go_duration(self.delete_version_after_s).into());
-        map.insert("max_versions".to_owned(), self.max_versions.into());
-        map.insert("oldest_version".to_owned(), self.oldest_version().into());
-        map.insert("updated_time".to_owned(), rfc3339(self.updated_ms).into());
-        map.insert("versions".to_owned(), versions.into());
-        map
+        json::object([
+            ("cas_required", self.cas_required.into()),
+            ("created_time", rfc3339(self.created_ms).into()),
+            ("current_version", self.current_version.into()),
+            ("custom_metadata", self.custom_json()),
+            ("delete_version_after", go_duration(self.delete_version_after_s).into()),
+            ("max_versions", self.max_versions.into()),
+            ("oldest_version", self.oldest_version().into()),
+            ("updated_time", rfc3339(self.updated_ms).into()),
+            ("versions", versions.into()),
+        ])
     }
 }
 

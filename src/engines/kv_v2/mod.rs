@@ -258,10 +258,10 @@ fn exists(request: &EngineRequest<'_>, view: &mut MountView) -> Result<bool, Api
 
 fn read_config(_request: &EngineRequest<'_>, _: NoFields, view: &mut MountView) -> HandlerResult {
     let config = Config::load(view)?;
-    Ok(ResponseBody::data(Map::from_iter([
-        ("cas_required".to_owned(), config.cas_required.into()),
-        ("delete_version_after".to_owned(), go_duration(config.delete_version_after_s).into()),
-        ("max_versions".to_owned(), config.max_versions.into()),
+    Ok(ResponseBody::data(json::object([
+        ("cas_required", config.cas_required.into()),
+        ("delete_version_after", go_duration(config.delete_version_after_s).into()),
+        ("max_versions", config.max_versions.into()),
     ])))
 }
 
@@ -340,11 +340,8 @@ impl<'a> Key<'a> {
         let (metadata, bytes) = match self.version(&meta, number, view)? {
             Version::Readable(metadata, bytes) => (metadata, bytes),
             Version::Unreadable(metadata) => {
-                let body = [("data".to_owned(), Value::Null), ("metadata".to_owned(), metadata.into())];
-                return Ok(ResponseBody::NotFound(Logical {
-                    data: Some(Map::from_iter(body)),
-                    ..Logical::default()
-                }));
+                let data = json::object([("data", Value::Null), ("metadata", metadata.into())]);
+                return Ok(ResponseBody::NotFound(Logical { data: Some(data), ..Logical::default() }));
             }
         };
         let text =
@@ -369,8 +366,8 @@ impl<'a> Key<'a> {
         };
         let is_missing = subkeys.is_none();
         let subkeys = subkeys.unwrap_or(Value::Null);
-        let body = [("metadata".to_owned(), metadata.into()), ("subkeys".to_owned(), subkeys)];
-        let logical = Logical { data: Some(Map::from_iter(body)), ..Logical::default() };
+        let data = json::object([("metadata", metadata.into()), ("subkeys", subkeys)]);
+        let logical = Logical { data: Some(data), ..Logical::default() };
         Ok(if is_missing { ResponseBody::NotFound(logical) } else { ResponseBody::Logical(logical) })
     }
 

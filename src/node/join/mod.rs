@@ -28,7 +28,11 @@ use super::{
     JoinTarget, NodeSettings, VaultKeys, VaultNode, challenges::ChallengeIssuer, cluster_tls::external_ca,
     membership::membership_error,
 };
-use crate::{barrier::Mac, logical::ApiError, state::records};
+use crate::{
+    barrier::Mac,
+    logical::{ApiError, json},
+    state::records,
+};
 
 const ANSWER_TAG: &str = "keystead/v1/join-answer";
 const REPLY_TAG: &str = "keystead/v1/join-reply";
@@ -157,13 +161,12 @@ impl VaultNode {
         // works.
         let config = config.for_joining_node(!self.settings.seals.can_open(&config), keys.root());
         metrics::counter!("keystead_join_challenges").increment(1);
-        let data = json!({
+        Ok(json::into_object(json!({
             "challenge": BASE64.encode(self.join.challenges.issue(Instant::now())),
             "seal_config": BASE64.encode(config.encode()),
             "leader_id": format!("{:016x}", replica.raft_id()),
             "cluster_id": hex::encode(replica.directory().cluster_id),
-        });
-        Ok(data.as_object().cloned().unwrap_or_default())
+        })))
     }
 
     /// Verifies that a new node has the root key (its answer to a challenge), and adds it.
@@ -256,14 +259,13 @@ async fn admit(
         directory: &directory,
         params: &params,
     };
-    let data = json!({
+    Ok(json::into_object(json!({
         "certificate": BASE64.encode(&certificate),
         "ca_certificate": BASE64.encode(ca_certificate),
         "directory": BASE64.encode(&directory),
         "params": BASE64.encode(&params),
         "mac": BASE64.encode(reply.mac(keys).finish()),
-    });
-    Ok(data.as_object().cloned().unwrap_or_default())
+    })))
 }
 
 /// Creates the certificate and the directory entry of a new member.

@@ -10,7 +10,7 @@ use serde_json::{Map, Value, json};
 use super::share_quorum::{KeyHolders, ShareQuorum};
 use crate::{
     core::node::{BreakGlassChange, BreakGlassRequest},
-    logical::ApiError,
+    logical::{ApiError, json},
     node::{Seals, VaultNode, init::check_share_numbers},
     seal::{BREAK_GLASS_SEAL, InitParams, SealConfig, Share, ShareSet},
     secret::{RootKey, SecretString},
@@ -60,7 +60,7 @@ impl VaultNode {
         let config = self.seal_configs()?.pop().ok_or(ApiError::Sealed)?;
         let set = break_glass(&config);
         let seals: Vec<_> = config.auto_seals().map(|(entry, _)| entry.name.as_str()).collect();
-        let facts = json!({
+        Ok(json::into_object(json!({
             "enabled": set.is_some(),
             "n": set.map_or(0, |set| set.shares),
             "t": set.map_or(0, |set| set.threshold),
@@ -68,8 +68,7 @@ impl VaultNode {
             "root_generation": config.root_generation,
             "seals": seals,
             "warning": Seals::single_seal_warning(&config).unwrap_or_default(),
-        });
-        Ok(facts.as_object().cloned().unwrap_or_default())
+        })))
     }
 
     /// Starts, approves or cancels the creation or deletion of the break-glass keys, on the leader.
@@ -183,7 +182,7 @@ impl VaultNode {
 
 fn progress(operation: Option<&BreakGlassOperation>, recovery: Option<&ShareSet>) -> Map<String, Value> {
     let params = operation.and_then(|operation| operation.params);
-    let progress = json!({
+    json::into_object(json!({
         "nonce": operation.map(|operation| operation.quorum.nonce()).unwrap_or_default(),
         "started": operation.is_some(),
         "n": params.map_or(0, |params| params.shares),
@@ -191,21 +190,19 @@ fn progress(operation: Option<&BreakGlassOperation>, recovery: Option<&ShareSet>
         "progress": operation.map_or(0, |operation| operation.quorum.progress()),
         "required": recovery.map_or(0, |set| set.threshold),
         "complete": false,
-    });
-    progress.as_object().cloned().unwrap_or_default()
+    }))
 }
 
 fn completed(operation: &BreakGlassOperation, made: &[Share]) -> Map<String, Value> {
     let texts = |text: fn(&Share) -> SecretString| -> Vec<String> {
         made.iter().map(|share| text(share).expose().to_owned()).collect()
     };
-    let done = json!({
+    json::into_object(json!({
         "nonce": operation.quorum.nonce(),
         "complete": true,
         "n": made.len(),
         "t": operation.params.map_or(0, |params| params.threshold),
         "keys": texts(Share::to_hex),
         "keys_base64": texts(Share::to_base64),
-    });
-    done.as_object().cloned().unwrap_or_default()
+    }))
 }

@@ -15,7 +15,7 @@ use zeroize::Zeroizing;
 use super::share_quorum::{KeyHolders, ShareQuorum};
 use crate::{
     core::{node::GenerateRootRequest, root_token_writes},
-    logical::{ApiError, new_request_id},
+    logical::{ApiError, json, new_request_id},
     node::{VaultKeys, VaultNode, init::encryption_failed},
     seal::{PgpKey, SealConfig, parse_keys},
     secret::SecretString,
@@ -173,7 +173,7 @@ fn status(
     config: &SealConfig,
     has_token: bool,
 ) -> Map<String, Value> {
-    let status = json!({
+    json::into_object(json!({
         "nonce": generation.map(|it| it.quorum.nonce_for(has_token)).unwrap_or_default(),
         "started": generation.is_some(),
         "progress": generation.map_or(0, |it| it.quorum.progress()),
@@ -184,8 +184,7 @@ fn status(
         "pgp_fingerprint": generation.map(|it| it.recipient.fingerprint()).unwrap_or_default(),
         "otp": "",
         "otp_length": TOKEN_LEN,
-    });
-    status.as_object().cloned().unwrap_or_default()
+    }))
 }
 
 #[cfg(test)]

@@ -18,7 +18,7 @@ use crate::{
         node::{RekeyRequest, RekeyTarget},
         sys::seal::share_backup::{self, ShareBackup},
     },
-    logical::{ApiError, new_request_id},
+    logical::{ApiError, json, new_request_id},
     node::{
         VaultKeys, VaultNode,
         init::{check_share_numbers, encode_shares},
@@ -318,7 +318,7 @@ impl VaultNode {
             return (Err(not_verifying()), false);
         };
         let answer = json!({ "nonce": quorum.nonce(), "complete": true });
-        let answer = answer.as_object().cloned().unwrap_or_default();
+        let answer = json::into_object(answer);
         let done = match self.verified_backup(backup, rekey.target, keys) {
             Ok(kept) => self.apply_rekey(rekey.target, change, (version, kept), quorum.term()).await,
             Err(error) => Err(error),
@@ -489,7 +489,7 @@ fn status(
         "backup": rekey.is_some_and(|rekey| rekey.backup),
         "verification_required": rekey.is_some_and(|rekey| rekey.verify),
     });
-    let mut status = status.as_object().cloned().unwrap_or_default();
+    let mut status = json::into_object(status);
     if let Some(made) = rekey.and_then(|rekey| rekey.made.as_ref()) {
         status.insert("verification_nonce".to_owned(), made.quorum.nonce_for(has_token).into());
     }
@@ -498,14 +498,13 @@ fn status(
 
 fn verification(rekey: &Rekey, has_token: bool) -> Map<String, Value> {
     let quorum = rekey.made.as_ref().map(|made| &made.quorum);
-    let status = json!({
+    json::into_object(json!({
         "nonce": quorum.map(|quorum| quorum.nonce_for(has_token)).unwrap_or_default(),
         "started": quorum.is_some(),
         "t": rekey.params.threshold,
         "n": rekey.params.shares,
         "progress": quorum.map_or(0, ShareQuorum::progress),
-    });
-    status.as_object().cloned().unwrap_or_default()
+    }))
 }
 
 fn completed(rekey: &Rekey, shares: &[Share]) -> Result<(EncodedShares, Map<String, Value>), ApiError> {
@@ -520,7 +519,7 @@ fn completed(rekey: &Rekey, shares: &[Share]) -> Result<(EncodedShares, Map<Stri
         "backup": rekey.backup,
         "verification_required": rekey.verify,
     });
-    Ok((out, answer.as_object().cloned().unwrap_or_default()))
+    Ok((out, json::into_object(answer)))
 }
 
 fn with_warning(mut answer: Map<String, Value>, warning: Option<&str>) -> Map<String, Value> {

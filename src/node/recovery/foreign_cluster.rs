@@ -31,7 +31,7 @@ use serde_json::{Map, Value};
 
 use crate::{
     barrier::Mac,
-    logical::{ApiError, uuid},
+    logical::{ApiError, json, uuid},
     node::{JoinTarget, VaultKeys, VaultNode, sleep_while_running},
     secret::random_array,
 };
@@ -91,10 +91,10 @@ impl Lineage {
 
     fn document(&self) -> Map<String, Value> {
         let ancestors: Vec<_> = self.ancestors.iter().map(uuid::format).collect();
-        Map::from_iter([
-            ("cluster_id".to_owned(), Value::from(uuid::format(&self.cluster_id))),
-            ("epoch".to_owned(), Value::from(self.epoch)),
-            ("ancestors".to_owned(), Value::from(ancestors)),
+        json::object([
+            ("cluster_id", Value::from(uuid::format(&self.cluster_id))),
+            ("epoch", Value::from(self.epoch)),
+            ("ancestors", Value::from(ancestors)),
         ])
     }
 

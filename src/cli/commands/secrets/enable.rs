@@ -1,9 +1,12 @@
 //! `secrets enable`.
 
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use super::{super::logical::trim_path, options};
-use crate::cli::{Flag, Invocation, Kind, Outcome, duration::GoDuration};
+use crate::{
+    cli::{Flag, Invocation, Kind, Outcome, duration::GoDuration},
+    logical::json,
+};
 
 pub const FLAGS: &[Flag] = &[
     Flag::new("path", Kind::Text, "Path of the engine; by default its type."),
@@ -38,11 +41,11 @@ pub fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
     let kind = options::mount_type(flags, &invocation.args[0]);
     let path = flags.text("path").map(trim_path).filter(|path| !path.is_empty()).unwrap_or(&kind).to_owned();
     let ttl = |flag| flags.go_duration(flag).unwrap_or(GoDuration(0)).to_string();
-    let mut config = Map::from_iter([
-        ("default_lease_ttl".to_owned(), ttl("default-lease-ttl").into()),
-        ("max_lease_ttl".to_owned(), ttl("max-lease-ttl").into()),
-        ("force_no_cache".to_owned(), flags.bool("force-no-cache").into()),
-        ("options".to_owned(), Value::Null),
+    let mut config = json::object([
+        ("default_lease_ttl", ttl("default-lease-ttl").into()),
+        ("max_lease_ttl", ttl("max-lease-ttl").into()),
+        ("force_no_cache", flags.bool("force-no-cache").into()),
+        ("options", Value::Null),
     ]);
     options::add_given(flags, &mut config);
     let body = json!({

@@ -10,7 +10,6 @@ use std::sync::Arc;
 
 use schemars::JsonSchema;
 use serde::Deserialize;
-use serde_json::Map;
 
 use crate::{
     barrier::MountId,
@@ -26,6 +25,7 @@ use crate::{
         ResponseBody,
         client_address::ip,
         fields::NoFields,
+        json,
     },
     state::Transaction,
 };
@@ -86,7 +86,7 @@ impl Core {
 fn read_list(_: &Call<'_>, _: NoFields, txn: &mut Transaction) -> HandlerResult {
     let stored: Option<AllowList> = txn.load(&ALLOW_LIST_PATH)?;
     let entries = stored.unwrap_or_default().entries();
-    Ok(ResponseBody::data_and_top_level(Map::from_iter([(FIELD.to_owned(), entries.into())])))
+    Ok(ResponseBody::data_and_top_level(json::object([(FIELD, entries.into())])))
 }
 
 fn delete_list(_: &Call<'_>, _: NoFields, txn: &mut Transaction) -> HandlerResult {

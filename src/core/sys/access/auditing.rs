@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Instant};
 
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use crate::{
     audit::{AuditContext, PendingEntry, settings},
@@ -15,6 +15,7 @@ use crate::{
         Operation::{self, Delete, Read, Update},
         Request, RequestPath,
         fields::NoFields,
+        json,
     },
     secret::SecretString,
     state::Transaction,
@@ -213,10 +214,7 @@ impl Core {
         let path = path.map_err(|error| ApiError::invalid(error.to_string()))?;
         let mut request = Request::new(Operation::Update, path);
         request.internal = true;
-        request.data = Map::from_iter([
-            ("heads".to_owned(), shown.into()),
-            ("node".to_owned(), self.audit.node().into()),
-        ]);
+        request.data = json::object([("heads", shown.into()), ("node", self.audit.node().into())]);
         let route = routes::find(&request.path, request.operation);
         self.run_on_leader(request, &Arc::default(), &route).await?;
         self.audit.mark_saved(&heads);

@@ -15,6 +15,7 @@ use crate::{
         Operation::{self, Read, Update},
         RequestPath, ResponseBody,
         fields::{NoFields, Seconds, Unparsed},
+        json,
     },
     policy::{Acl, AclDecision, AclRequest, Capability},
     state::{MountTable, Transaction, blocking_if},
@@ -219,10 +220,7 @@ fn explain(
     };
     let Some(record) = record.filter(|_| live) else {
         let reason = "the token does not exist, has expired or was revoked";
-        return Ok(ResponseBody::data(Map::from_iter([
-            ("allowed".to_owned(), false.into()),
-            ("reason".to_owned(), reason.into()),
-        ])));
+        return Ok(ResponseBody::data(json::object([("allowed", false.into()), ("reason", reason.into())])));
     };
     let acl = core.policies.acl(&record, &unsealed.barrier, txn)?;
     let empty = Map::new();

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use schemars::JsonSchema;
 use serde::Deserialize;
-use serde_json::{Map, Value};
+use serde_json::Value;
 
 use crate::{
     barrier::MountId,
@@ -19,6 +19,7 @@ use crate::{
         Operation::{Delete, Read, Update},
         ResponseBody,
         fields::NoFields,
+        json,
     },
     state::Transaction,
 };
@@ -57,7 +58,7 @@ impl Core {
 
 fn read_config(_: &Call<'_>, _: NoFields, txn: &mut Transaction) -> HandlerResult {
     let stored: Option<CorsConfig> = txn.load(&CORS_PATH)?;
-    let mut data = Map::from_iter([("enabled".to_owned(), Value::from(stored.is_some()))]);
+    let mut data = json::object([("enabled", Value::from(stored.is_some()))]);
     if let Some(config) = stored {
         data.insert("allowed_headers".to_owned(), config.all_headers().into());
         data.insert("allowed_origins".to_owned(), config.origins.into());

@@ -17,7 +17,7 @@ use crate::{
         Operation::{self, Read, Update},
         Request, Response, ResponseBody, WrapInfo,
         fields::AnyFields,
-        go_json, new_request_id,
+        go_json, json, new_request_id,
         record::record,
         time::rfc3339,
         uuid,
@@ -42,10 +42,10 @@ pub(in crate::core) fn routes() -> Vec<Route> {
 
 fn lookup(call: &Call<'_>, sent: TokenField, txn: &mut Transaction) -> HandlerResult {
     let (_, _, wrapped) = sent_wrapping_token(call, &sent, txn)?;
-    Ok(ResponseBody::data(Map::from_iter([
-        ("creation_path".to_owned(), wrapped.path.as_str().into()),
-        ("creation_time".to_owned(), rfc3339(wrapped.created_ms).into()),
-        ("creation_ttl".to_owned(), wrapped.ttl_s.into()),
+    Ok(ResponseBody::data(json::object([
+        ("creation_path", wrapped.path.as_str().into()),
+        ("creation_time", rfc3339(wrapped.created_ms).into()),
+        ("creation_ttl", wrapped.ttl_s.into()),
     ])))
 }
 
@@ -273,7 +273,7 @@ impl Core {
             warnings: (!response.warnings.is_empty()).then_some(&response.warnings),
             auth: &response.auth,
         };
-        let data = Map::from_iter([("response".to_owned(), go_json::to_string(&document).into())]);
+        let data = json::object([("response", go_json::to_string(&document).into())]);
         Ok(ResponseBody::data(data).with_warnings(vec![DEPRECATED.to_owned()]))
     }
 

@@ -13,6 +13,7 @@ use crate::{
         Operation::{Read, Update},
         ResponseBody,
         fields::{NoFields, Seconds},
+        json,
         time::{go_duration, rfc3339},
     },
     state::Transaction,
@@ -85,10 +86,7 @@ async fn write_config(call: NodeCall<'_>, fields: IntervalFields) -> HandlerResu
 
 fn rotation_data(rotation: &KeyRotation) -> Map<String, Value> {
     let shown = |interval_s: u64| go_duration(i64::try_from(interval_s).unwrap_or(i64::MAX)).into();
-    Map::from_iter([
-        ("ca_interval".to_owned(), shown(rotation.ca_interval_s)),
-        ("interval".to_owned(), shown(rotation.interval_s)),
-    ])
+    json::object([("ca_interval", shown(rotation.ca_interval_s)), ("interval", shown(rotation.interval_s))])
 }
 
 fn keys_data(keys: &ClusterTlsKeys, now_ms: u64) -> Map<String, Value> {
@@ -117,7 +115,7 @@ fn keys_data(keys: &ClusterTlsKeys, now_ms: u64) -> Map<String, Value> {
         })
     };
     let servers: Vec<Value> = keys.members.iter().map(server).collect();
-    Map::from_iter([("authorities".to_owned(), authorities.into()), ("servers".to_owned(), servers.into())])
+    json::object([("authorities", authorities.into()), ("servers", servers.into())])
 }
 
 #[cfg(test)]

@@ -16,6 +16,7 @@ use crate::{
         Operation::{Read, Update},
         Request, ResponseBody,
         fields::{AnyFields, NoFields, Seconds},
+        json,
         time::{go_duration, go_duration_exact, rfc3339},
     },
     state::Transaction,
@@ -147,7 +148,7 @@ fn raft_configuration(call: &Call<'_>, _: NoFields, _: &mut Transaction) -> Hand
             fields
         })
         .collect();
-    Ok(ResponseBody::data(Map::from_iter([("config".to_owned(), json!({ "index": 0, "servers": servers }))])))
+    Ok(ResponseBody::data(json::object([("config", json!({ "index": 0, "servers": servers }))])))
 }
 
 /// Compares the states of all members.
@@ -177,7 +178,7 @@ async fn verify_members(call: NodeCall<'_>, fields: VerifyFields) -> HandlerResu
         "scrubbed": scrub,
         "servers": servers,
     });
-    Ok(ResponseBody::data(data.as_object().cloned().unwrap_or_default()))
+    Ok(ResponseBody::data(json::into_object(data)))
 }
 
 /// Tells whether a member may be stopped, from a fresh response of each member.
@@ -193,7 +194,7 @@ async fn safe_to_stop(call: NodeCall<'_>, fields: SafeToStopFields) -> HandlerRe
         "safe": safety.reasons.is_empty(),
         "warnings": safety.warnings,
     });
-    Ok(ResponseBody::data(data.as_object().cloned().unwrap_or_default()))
+    Ok(ResponseBody::data(json::into_object(data)))
 }
 
 impl Core {
@@ -275,7 +276,7 @@ fn seconds(ms: u64) -> String {
 }
 
 fn config_data(config: &AutopilotConfig) -> Map<String, Value> {
-    let data = json!({
+    json::into_object(json!({
         "cleanup_dead_servers": config.cleanup_dead_servers,
         "dead_server_last_contact_threshold": seconds(config.dead_server_threshold_ms),
         "disable_upgrade_migration": false,
@@ -283,8 +284,7 @@ fn config_data(config: &AutopilotConfig) -> Map<String, Value> {
         "max_trailing_logs": config.max_trailing_logs,
         "min_quorum": config.min_quorum,
         "server_stabilization_time": seconds(config.server_stabilization_ms),
-    });
-    data.as_object().cloned().unwrap_or_default()
+    }))
 }
 
 fn state_data(state: &AutopilotState) -> Map<String, Value> {

@@ -28,7 +28,7 @@ use crate::{
         Operation::{Delete, List, Read, Update},
         Response, ResponseBody,
         fields::{NoFields, Seconds},
-        new_request_id,
+        json, new_request_id,
         record::record,
         time::{ZERO_TIME, rfc3339},
     },
@@ -347,7 +347,7 @@ impl Schedule {
                 data["aws_access_key_id"] = s3.access_key_id.as_str().into();
             }
         }
-        data.as_object().cloned().unwrap_or_default()
+        json::into_object(data)
     }
 }
 
@@ -387,7 +387,7 @@ impl S3 {
 impl ScheduleStatus {
     fn to_json(&self, schedule: &Schedule) -> Map<String, Value> {
         let time = |ms: u64| if ms == 0 { ZERO_TIME.to_owned() } else { rfc3339(ms) };
-        let data = json!({
+        json::into_object(json!({
             "consecutive_errors": self.consecutive_errors,
             "last_snapshot_start": time(self.started_ms),
             "last_snapshot_end": time(self.ended_ms),
@@ -397,8 +397,7 @@ impl ScheduleStatus {
             "last_snapshot_index": self.index,
             "last_snapshot_tested": self.tested,
             "next_snapshot_start": time(schedule.next_ms(self)),
-        });
-        data.as_object().cloned().unwrap_or_default()
+        }))
     }
 }
 

@@ -3,7 +3,7 @@
 use bincode::{Decode, Encode};
 use schemars::JsonSchema;
 use serde::Deserialize;
-use serde_json::{Map, json};
+use serde_json::json;
 
 use crate::{
     core::{
@@ -17,6 +17,7 @@ use crate::{
         Operation::{Read, Update},
         ResponseBody,
         fields::{NoFields, Seconds},
+        json,
         record::record,
         time::{go_duration, rfc3339},
     },
@@ -56,10 +57,10 @@ struct RotationFields {
 
 fn key_status(call: &Call<'_>, _: NoFields, _: &mut Transaction) -> HandlerResult {
     let status = call.core.node.key_status().ok_or(ApiError::Sealed)?;
-    Ok(ResponseBody::data_and_top_level(Map::from_iter([
-        ("encryptions".to_owned(), status.encryptions.into()),
-        ("install_time".to_owned(), rfc3339(status.installed_ms).into()),
-        ("term".to_owned(), status.term.into()),
+    Ok(ResponseBody::data_and_top_level(json::object([
+        ("encryptions", status.encryptions.into()),
+        ("install_time", rfc3339(status.installed_ms).into()),
+        ("term", status.term.into()),
     ])))
 }
 
@@ -69,10 +70,10 @@ fn read_config(_: &Call<'_>, _: NoFields, txn: &mut Transaction) -> HandlerResul
         0 => json!(0),
         seconds => json!(go_duration(seconds)),
     };
-    Ok(ResponseBody::data(Map::from_iter([
-        ("enabled".to_owned(), config.enabled.into()),
-        ("interval".to_owned(), interval),
-        ("max_operations".to_owned(), config.max_operations.into()),
+    Ok(ResponseBody::data(json::object([
+        ("enabled", config.enabled.into()),
+        ("interval", interval),
+        ("max_operations", config.max_operations.into()),
     ])))
 }
 

@@ -19,6 +19,7 @@ use crate::{
         Operation::{Delete, Read},
         Request, ResponseBody,
         fields::NoFields,
+        json,
         record::record,
     },
     state::{Transaction, record_key, seal_vault_record, storage_error},
@@ -143,8 +144,7 @@ impl ShareBackup {
                 }
             }
         }
-        let data = json!({ "nonce": self.nonce, "keys": hex, "keys_base64": base64 });
-        data.as_object().cloned().unwrap_or_default()
+        json::into_object(json!({ "nonce": self.nonce, "keys": hex, "keys_base64": base64 }))
     }
 }
 
