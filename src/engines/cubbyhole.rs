@@ -3,18 +3,15 @@
 
 use std::sync::LazyLock;
 
+use super::kv_v1;
 use crate::{
-    framework::{
-        Access, Description, Engine, EngineRequest, MountView, list_response, reads, route, to_json_bytes,
-        writes,
-    },
+    framework::{Access, Description, Engine, EngineRequest, MountView, reads, route, writes},
     logical::{
         ApiError, HandlerResult,
-        Operation::{self, Delete, List, Read, Update},
-        ResponseBody,
+        Operation::{Delete, List, Read, Update},
         fields::AnyFields,
         record::kind,
-        segments, text_to_map,
+        segments,
     },
     token::TokenType,
 };
@@ -51,34 +48,9 @@ fn handle(request: &EngineRequest<'_>, _: AnyFields, view: &mut MountView) -> Ha
             "cubbyhole operations are only supported by \"service\" or enterprise type tokens",
         ));
     }
-    let path: Vec<&str> = segments(request.path).collect();
-    match request.operation() {
-        Operation::List => list_response(view.list_page(&path, &request.original.page()?)?),
-        Operation::Read if request.is_folder() => Err(ApiError::NotFound),
-        Operation::Read => {
-            let bytes = view.get_bytes(&path, kind::ENGINE)?.ok_or(ApiError::NotFound)?;
-            let text = std::str::from_utf8(&bytes)
-                .map_err(|error| ApiError::internal("reading a stored secret", &error))?;
-            Ok(ResponseBody::data(text_to_map(text)?))
-        }
-        Operation::Update if request.is_folder() => {
-            Err(ApiError::invalid("cannot write to a path ending in '/'"))
-        }
-        Operation::Update if request.original.data.is_empty() => {
-            Err(ApiError::Refused("missing data fields".to_owned()))
-        }
-        Operation::Update => {
-            view.put_bytes(&path, kind::ENGINE, to_json_bytes(&request.original.data))?;
-            Ok(ResponseBody::NoContent)
-        }
-        Operation::Delete if request.is_folder() => Ok(ResponseBody::NoContent),
-        Operation::Delete => {
-            // Without this check, deleting nothing would cost a log entry.
-            if view.get_bytes(&path, kind::ENGINE)?.is_some() {
-                view.delete(&path)?;
-            }
-            Ok(ResponseBody::NoContent)
-        }
-        Operation::Patch | Operation::Help => Err(ApiError::UnsupportedOperation { authenticated: true }),
+    // The error for an empty write has another format than in KV version 1.
+    if request.operation() == Update && !request.is_folder() && request.original.data.is_empty() {
+        return Err(ApiError::Refused("missing data fields".to_owned()));
     }
+    kv_v1::handle_objects(request, kind::ENGINE, view)
 }

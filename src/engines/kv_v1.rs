@@ -2,9 +2,10 @@
 
 use std::sync::LazyLock;
 
-use serde_json::Value;
+use serde_json::{Map, Value};
 
 use crate::{
+    barrier::RecordType,
     framework::{
         Access, Description, Engine, EngineRequest, MountView, list_response, reads, route, to_json_bytes,
         writes,
@@ -58,26 +59,43 @@ fn exists(request: &EngineRequest<'_>, view: &mut MountView) -> Result<bool, Api
     Ok(!path.is_empty() && view.get_bytes(&path, kind::KV1)?.is_some())
 }
 
+/// A read also tells the client when to read the secret again.
 fn handle(request: &EngineRequest<'_>, _: AnyFields, view: &mut MountView) -> HandlerResult {
+    let mut body = handle_objects(request, kind::KV1, view)?;
+    if let (Read, ResponseBody::Logical(Logical { data: Some(data), lease_duration_s, .. })) =
+        (request.operation(), &mut body)
+    {
+        *lease_duration_s = ttl_s(data).unwrap_or(request.limits.default_s);
+    }
+    Ok(body)
+}
+
+/// Lists, reads, replaces or deletes the objects of a mount, which are stored as values of `kind`.
+pub(super) fn handle_objects(
+    request: &EngineRequest<'_>,
+    kind: RecordType,
+    view: &mut MountView,
+) -> HandlerResult {
     let path: Vec<&str> = segments(request.path).collect();
     match request.operation() {
-        Operation::List => list_response(view.list_page(&path, &request.original.page()?)?),
-        Operation::Read if request.is_folder() => Err(ApiError::NotFound),
-        Operation::Read => read(request, &path, view),
-        Operation::Update if request.is_folder() => {
-            Err(ApiError::invalid("cannot write to a path ending in '/'"))
+        List => list_response(view.list_page(&path, &request.original.page()?)?),
+        Read if request.is_folder() => Err(ApiError::NotFound),
+        Read => {
+            let bytes = view.get_bytes(&path, kind)?.ok_or(ApiError::NotFound)?;
+            let text = std::str::from_utf8(&bytes)
+                .map_err(|error| ApiError::internal("reading a stored secret", &error))?;
+            Ok(ResponseBody::data(text_to_map(text)?))
         }
-        Operation::Update if request.original.data.is_empty() => {
-            Err(ApiError::invalid("missing data fields"))
-        }
-        Operation::Update => {
-            view.put_bytes(&path, kind::KV1, to_json_bytes(&request.original.data))?;
+        Update if request.is_folder() => Err(ApiError::invalid("cannot write to a path ending in '/'")),
+        Update if request.original.data.is_empty() => Err(ApiError::invalid("missing data fields")),
+        Update => {
+            view.put_bytes(&path, kind, to_json_bytes(&request.original.data))?;
             Ok(ResponseBody::NoContent)
         }
-        Operation::Delete if request.is_folder() => Ok(ResponseBody::NoContent),
-        Operation::Delete => {
+        Delete if request.is_folder() => Ok(ResponseBody::NoContent),
+        Delete => {
             // Without this check, deleting nothing would cost a log entry.
-            if view.get_bytes(&path, kind::KV1)?.is_some() {
+            if view.get_bytes(&path, kind)?.is_some() {
                 view.delete(&path)?;
             }
             Ok(ResponseBody::NoContent)
@@ -86,16 +104,8 @@ fn handle(request: &EngineRequest<'_>, _: AnyFields, view: &mut MountView) -> Ha
     }
 }
 
-fn read(request: &EngineRequest<'_>, path: &[&str], view: &mut MountView) -> HandlerResult {
-    let bytes = view.get_bytes(path, kind::KV1)?.ok_or(ApiError::NotFound)?;
-    let text =
-        std::str::from_utf8(&bytes).map_err(|error| ApiError::internal("reading a stored secret", &error))?;
-    let data = text_to_map(text)?;
-    let ttl = ["ttl", "lease"].iter().find_map(|name| data.get(*name)).filter(|value| *value != &Value::Null);
-    let lease_duration_s = ttl
-        .and_then(parse_duration_s)
-        .and_then(|seconds| u64::try_from(seconds).ok())
-        .filter(|seconds| *seconds > 0)
-        .unwrap_or(request.limits.default_s);
-    Ok(ResponseBody::Logical(Logical { data: Some(data), lease_duration_s, ..Logical::default() }))
+/// Returns the field `ttl` or `lease` of a secret, if it is a positive duration.
+fn ttl_s(data: &Map<String, Value>) -> Option<u64> {
+    let ttl = ["ttl", "lease"].iter().find_map(|name| data.get(*name)).filter(|value| !value.is_null())?;
+    u64::try_from(parse_duration_s(ttl)?).ok().filter(|seconds| *seconds > 0)
 }
