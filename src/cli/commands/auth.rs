@@ -1,13 +1,13 @@
 //! `auth`: enables, tunes, moves and disables auth methods.
 
-use serde_json::{Map, Value, json};
+use serde_json::{Map, Value};
 
 use super::{
     logical::trim_path,
     secrets::{list, options, remount, restore},
 };
 use crate::{
-    cli::{Command, Flag, Invocation, Kind, Outcome, duration::GoDuration},
+    cli::{Command, Flag, Invocation, Kind, Outcome},
     logical::json,
 };
 
@@ -137,25 +137,10 @@ fn enable(invocation: &mut Invocation<'_, '_>) -> Outcome {
     let flags = &invocation.flags;
     let kind = options::mount_type(flags, &invocation.args[0]);
     let path = flags.text("path").map(trim_path).filter(|path| !path.is_empty()).unwrap_or(&kind).to_owned();
-    let ttl = |flag| flags.go_duration(flag).unwrap_or(GoDuration(0)).to_string();
-    let mut config = json::object([
-        ("default_lease_ttl", ttl("default-lease-ttl").into()),
-        ("max_lease_ttl", ttl("max-lease-ttl").into()),
-        ("options", Value::Null),
-    ]);
-    options::add_given(flags, &mut config);
-    if let Some(kind) = flags.text("token-type") {
-        config.insert("token_type".to_owned(), kind.into());
+    let mut body = options::enable_body(flags, &kind);
+    if let Some(token_type) = flags.text("token-type") {
+        body["config"]["token_type"] = token_type.into();
     }
-    let body = json!({
-        "type": kind,
-        "description": flags.text("description").unwrap_or_default(),
-        "config": config,
-        "local": flags.bool("local"),
-        "seal_wrap": flags.bool("seal-wrap"),
-        "external_entropy_access": flags.bool("external-entropy-access"),
-        "options": options::options(flags),
-    });
     let session = invocation.session()?;
     let response = session.send("POST", &format!("sys/auth/{path}"), Some(&body));
     response.map_err(|error| invocation.report_api_error(&format!("Error enabling {kind} auth"), &error))?;

@@ -12,8 +12,10 @@ mod put;
 mod rollback;
 mod versions;
 
+use serde_json::Value;
+
 use super::logical::{AFTER, LIMIT};
-use crate::cli::{Command, FIELD, Flag, Kind};
+use crate::cli::{Command, FIELD, Flag, Invocation, Kind, Outcome, Session};
 
 const MOUNT: Flag = Flag::new("mount", Kind::Text, "Path of the KV engine. KEY is then relative to it.");
 
@@ -201,3 +203,17 @@ pub const COMMANDS: &[Command] = &[
         ..Command::DEFAULT
     },
 ];
+
+/// Writes `body` to an API path, and prints the response.
+fn write(invocation: &mut Invocation<'_, '_>, session: &Session, path: &str, body: &Value) -> Outcome {
+    let response = session.send("PUT", path, Some(body));
+    let response = response
+        .map_err(|error| invocation.report_api_error(&format!("Error writing data to {path}"), &error))?;
+    match response {
+        None => Ok(invocation.success(&format!("Success! Data written to: {path}"))),
+        Some(secret) => {
+            let (ui, format) = invocation.printer();
+            Ok(secret.print(ui, format))
+        }
+    }
+}

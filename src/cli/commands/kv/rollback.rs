@@ -38,14 +38,5 @@ pub fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
         }
     };
     let body = json!({"data": data, "options": {"cas": newest}});
-    let response = session.send("PUT", &path, Some(&body));
-    let response = response
-        .map_err(|error| invocation.report_api_error(&format!("Error writing data to {path}"), &error))?;
-    match response {
-        None => Ok(invocation.success(&format!("Success! Data written to: {path}"))),
-        Some(secret) => {
-            let (ui, format) = invocation.printer();
-            Ok(secret.print(ui, format))
-        }
-    }
+    super::write(invocation, &session, &path, &body)
 }

@@ -27,14 +27,5 @@ fn change(invocation: &mut Invocation<'_, '_>, what: &str, title: &str) -> Outco
     }
     let path = location.path(what);
     let body = json!({"versions": invocation.flags.list("versions")});
-    let response = session.send("PUT", &path, Some(&body));
-    let response = response
-        .map_err(|error| invocation.report_api_error(&format!("Error writing data to {path}"), &error))?;
-    match response {
-        None => Ok(invocation.success(&format!("Success! Data written to: {path}"))),
-        Some(secret) => {
-            let (ui, format) = invocation.printer();
-            Ok(secret.print(ui, format))
-        }
-    }
+    super::write(invocation, &session, &path, &body)
 }

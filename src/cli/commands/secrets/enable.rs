@@ -1,12 +1,7 @@
 //! `secrets enable`.
 
-use serde_json::{Value, json};
-
 use super::{super::logical::trim_path, options};
-use crate::{
-    cli::{Flag, Invocation, Kind, Outcome, duration::GoDuration},
-    logical::json,
-};
+use crate::cli::{Flag, Invocation, Kind, Outcome};
 
 pub const FLAGS: &[Flag] = &[
     Flag::new("path", Kind::Text, "Path of the engine; by default its type."),
@@ -40,23 +35,8 @@ pub fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
     let flags = &invocation.flags;
     let kind = options::mount_type(flags, &invocation.args[0]);
     let path = flags.text("path").map(trim_path).filter(|path| !path.is_empty()).unwrap_or(&kind).to_owned();
-    let ttl = |flag| flags.go_duration(flag).unwrap_or(GoDuration(0)).to_string();
-    let mut config = json::object([
-        ("default_lease_ttl", ttl("default-lease-ttl").into()),
-        ("max_lease_ttl", ttl("max-lease-ttl").into()),
-        ("force_no_cache", flags.bool("force-no-cache").into()),
-        ("options", Value::Null),
-    ]);
-    options::add_given(flags, &mut config);
-    let body = json!({
-        "type": kind,
-        "description": flags.text("description").unwrap_or_default(),
-        "config": config,
-        "local": flags.bool("local"),
-        "seal_wrap": flags.bool("seal-wrap"),
-        "external_entropy_access": flags.bool("external-entropy-access"),
-        "options": options::options(flags),
-    });
+    let mut body = options::enable_body(flags, &kind);
+    body["config"]["force_no_cache"] = flags.bool("force-no-cache").into();
     let session = invocation.session()?;
     let response = session.send("POST", &format!("sys/mounts/{path}"), Some(&body));
     let response = response.map_err(|error| invocation.report_api_error("Error enabling", &error))?;

@@ -1,9 +1,12 @@
 //! Flags that `secrets enable` and `secrets tune` share.
 
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 
 use super::super::logical::trim_path;
-use crate::cli::{Flag, Kind, ParsedFlags};
+use crate::{
+    cli::{Flag, Kind, ParsedFlags, duration::GoDuration},
+    logical::json,
+};
 
 pub const DESCRIPTION: Flag = Flag::new("description", Kind::Text, "Human-readable description.");
 pub const DEFAULT_LEASE_TTL: Flag =
@@ -51,6 +54,26 @@ pub const IDENTITY_TOKEN_KEY: Flag =
 pub fn mount_type(flags: &ParsedFlags, argument: &str) -> String {
     let given = trim_path(argument);
     flags.text(PLUGIN_NAME.name).filter(|_| given == "plugin").unwrap_or(given).to_owned()
+}
+
+/// Returns the body of a request that enables a secrets engine or an auth method of type `kind`.
+pub fn enable_body(flags: &ParsedFlags, kind: &str) -> Value {
+    let ttl = |flag| flags.go_duration(flag).unwrap_or(GoDuration(0)).to_string();
+    let mut config = json::object([
+        ("default_lease_ttl", ttl("default-lease-ttl").into()),
+        ("max_lease_ttl", ttl("max-lease-ttl").into()),
+        ("options", Value::Null),
+    ]);
+    add_given(flags, &mut config);
+    json!({
+        "type": kind,
+        "description": flags.text("description").unwrap_or_default(),
+        "config": config,
+        "local": flags.bool("local"),
+        "seal_wrap": flags.bool("seal-wrap"),
+        "external_entropy_access": flags.bool("external-entropy-access"),
+        "options": options(flags),
+    })
 }
 
 /// Copies the mount settings that were given as flags to `config`, the body of the request.
