@@ -280,6 +280,19 @@ impl<'u> Invocation<'_, 'u> {
         0
     }
 
+    /// Prints a response in the requested format, and returns the exit code.
+    fn print(&mut self, secret: Secret) -> i32 {
+        secret.print(self.ui, self.format)
+    }
+
+    /// Prints a response, or the text `success` if it is empty. Returns the exit code.
+    fn print_or_success(&mut self, response: Option<Secret>, success: &str) -> i32 {
+        match response {
+            Some(secret) => self.print(secret),
+            None => self.success(success),
+        }
+    }
+
     /// Returns the output stream and the format, for functions that print a result.
     pub fn printer(&mut self) -> (&mut Ui<'u>, Format) {
         (&mut *self.ui, self.format)

@@ -54,8 +54,7 @@ fn lookup(invocation: &mut Invocation<'_, '_>) -> Outcome {
     let response = session.send("PUT", "sys/leases/lookup", Some(&json!({ "lease_id": id })));
     let response = response
         .map_err(|error| invocation.report_api_error(&format!("error looking up lease id {id}"), &error))?;
-    let (ui, format) = invocation.printer();
-    Ok(response.map_or(0, |secret| secret.print(ui, format)))
+    Ok(response.map_or(0, |secret| invocation.print(secret)))
 }
 
 fn renew(invocation: &mut Invocation<'_, '_>) -> Outcome {
@@ -69,8 +68,7 @@ fn renew(invocation: &mut Invocation<'_, '_>) -> Outcome {
     let response = session.send("PUT", "sys/leases/renew", Some(&body));
     let response =
         response.map_err(|error| invocation.report_api_error(&format!("Error renewing {id}"), &error))?;
-    let (ui, format) = invocation.printer();
-    Ok(response.map_or(0, |secret| secret.print(ui, format)))
+    Ok(response.map_or(0, |secret| invocation.print(secret)))
 }
 
 fn revoke(invocation: &mut Invocation<'_, '_>) -> Outcome {

@@ -270,9 +270,5 @@ fn delete(invocation: &mut Invocation<'_, '_>) -> Outcome {
     let response = session.delete(&path, &query);
     let response =
         response.map_err(|error| invocation.report_api_error(&format!("Error deleting {path}"), &error))?;
-    let Some(secret) = response else {
-        return Ok(invocation.success(&format!("Success! Data deleted (if it existed) at: {path}")));
-    };
-    let (ui, format) = invocation.printer();
-    Ok(secret.print(ui, format))
+    Ok(invocation.print_or_success(response, &format!("Success! Data deleted (if it existed) at: {path}")))
 }

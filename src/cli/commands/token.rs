@@ -170,8 +170,7 @@ fn lookup(invocation: &mut Invocation<'_, '_>) -> Outcome {
         Some(token) => session.send("POST", "auth/token/lookup", Some(&json!({ "token": token }))),
     };
     let response = response.map_err(|error| invocation.report_api_error("Error looking up token", &error))?;
-    let (ui, format) = invocation.printer();
-    Ok(response.map_or(0, |secret| secret.print(ui, format)))
+    Ok(response.map_or(0, |secret| invocation.print(secret)))
 }
 
 fn renew(invocation: &mut Invocation<'_, '_>) -> Outcome {

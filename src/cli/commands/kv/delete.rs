@@ -18,11 +18,5 @@ pub fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
     };
     let response =
         response.map_err(|error| invocation.report_api_error(&format!("Error deleting {path}"), &error))?;
-    match response {
-        None => Ok(invocation.success(&format!("Success! Data deleted (if it existed) at: {path}"))),
-        Some(secret) => {
-            let (ui, format) = invocation.printer();
-            Ok(secret.print(ui, format))
-        }
-    }
+    Ok(invocation.print_or_success(response, &format!("Success! Data deleted (if it existed) at: {path}")))
 }

@@ -21,8 +21,7 @@ pub fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
         return print_field(invocation, &secret, &field, location.versioned, &path);
     }
     if invocation.format != Format::Table || secret.is_wrapped() {
-        let (ui, format) = invocation.printer();
-        return Ok(secret.print(ui, format));
+        return Ok(invocation.print(secret));
     }
     secret.print_warnings(invocation.ui);
     print_table(invocation, secret.data.unwrap_or_default(), location.versioned, &path);

@@ -110,10 +110,7 @@ fn written(
             secret.print_warnings(invocation.ui);
             Ok(invocation.success(&format!("Success! Data written to: {path}")))
         }
-        Some(secret) => {
-            let (ui, format) = invocation.printer();
-            Ok(secret.print(ui, format))
-        }
+        Some(secret) => Ok(invocation.print(secret)),
     }
 }
 
@@ -122,11 +119,5 @@ pub fn delete(invocation: &mut Invocation<'_, '_>) -> Outcome {
     let response = session.delete(&path, &[]);
     let response =
         response.map_err(|error| invocation.report_api_error(&format!("Error deleting {path}"), &error))?;
-    match response {
-        None => Ok(invocation.success(&format!("Success! Data deleted (if it existed) at: {path}"))),
-        Some(secret) => {
-            let (ui, format) = invocation.printer();
-            Ok(secret.print(ui, format))
-        }
-    }
+    Ok(invocation.print_or_success(response, &format!("Success! Data deleted (if it existed) at: {path}")))
 }

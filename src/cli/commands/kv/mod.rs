@@ -209,11 +209,5 @@ fn write(invocation: &mut Invocation<'_, '_>, session: &Session, path: &str, bod
     let response = session.send("PUT", path, Some(body));
     let response = response
         .map_err(|error| invocation.report_api_error(&format!("Error writing data to {path}"), &error))?;
-    match response {
-        None => Ok(invocation.success(&format!("Success! Data written to: {path}"))),
-        Some(secret) => {
-            let (ui, format) = invocation.printer();
-            Ok(secret.print(ui, format))
-        }
-    }
+    Ok(invocation.print_or_success(response, &format!("Success! Data written to: {path}")))
 }

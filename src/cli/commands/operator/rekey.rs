@@ -133,8 +133,7 @@ fn backup(invocation: &mut Invocation<'_, '_>, session: &Session, target: Target
         invocation.ui.error("No backed up keys found");
         return Err(2);
     };
-    let (ui, format) = invocation.printer();
-    Ok(secret.print(ui, format))
+    Ok(invocation.print(secret))
 }
 
 fn begin(invocation: &mut Invocation<'_, '_>, session: &Session, target: Target) -> Outcome {

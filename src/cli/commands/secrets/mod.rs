@@ -5,7 +5,7 @@ pub mod list;
 pub mod options;
 pub mod remount;
 pub mod restore;
-mod tune;
+pub mod tune;
 
 use super::logical::trim_path;
 use crate::cli::{Command, Flag, Invocation, Kind, Outcome, confirm::YES};

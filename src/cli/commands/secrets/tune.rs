@@ -24,10 +24,15 @@ pub const FLAGS: &[Flag] = &[
 
 pub fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
     invocation.expect_args(1)?;
-    let path = trim_path(&invocation.args[0]).to_owned();
     let body = body(invocation);
+    send(invocation, &body)
+}
+
+/// Tunes the secrets engine at the path in the first argument, and prints the result.
+pub fn send(invocation: &mut Invocation<'_, '_>, body: &Value) -> Outcome {
+    let path = trim_path(&invocation.args[0]).to_owned();
     let session = invocation.session()?;
-    let response = session.send("POST", &format!("sys/mounts/{path}/tune"), Some(&body));
+    let response = session.send("POST", &format!("sys/mounts/{path}/tune"), Some(body));
     let response = response.map_err(|error| {
         invocation.report_api_error(&format!("Error tuning secrets engine {path}/"), &error)
     })?;
