@@ -4,7 +4,7 @@ use std::{
     collections::BTreeSet,
     sync::{
         Arc,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicUsize, Ordering},
     },
     time::Duration,
 };
@@ -56,7 +56,9 @@ impl Work {
     }
 
     /// Repeats login, renewal, revocation and a second login until `ends` is set.
-    async fn run(client: Client, login: Value, ends: Arc<AtomicBool>) -> Self {
+    ///
+    /// `rounds` counts the rounds in which the revocation and the second login were acknowledged.
+    async fn run(client: Client, login: Value, ends: Arc<AtomicBool>, rounds: Arc<AtomicUsize>) -> Self {
         let mut work = Self::default();
         while !ends.load(Ordering::Acquire) {
             let Some(token) = work.log_in(&client, &login).await else { continue };
@@ -65,10 +67,12 @@ impl Work {
             let revoked = own.call("PUT", "auth/token/revoke-self", Some(&json!({}))).await;
             // Without an acknowledgement the token may be alive or revoked, so the test cannot
             // check it.
-            if revoked.is_ok_and(|answer| answer.status == 204) {
+            let is_revoked = revoked.is_ok_and(|answer| answer.status == 204);
+            if is_revoked {
                 work.fates.push(Fate::Revoked(token));
             }
             let alive = work.log_in(&client, &login).await;
+            rounds.fetch_add(usize::from(is_revoked && alive.is_some()), Ordering::Relaxed);
             work.fates.extend(alive.map(Fate::Alive));
         }
         work
@@ -96,26 +100,22 @@ async fn tokens_are_created_and_revoked_atomically() {
     let counted = counted.unwrap().data()["secret_id"].clone();
 
     let ends = Arc::new(AtomicBool::new(false));
+    let rounds = Arc::new(AtomicUsize::new(0));
     let mut working = tokio::task::JoinSet::new();
     for worker in 0..4 {
         let client = cluster.at(cluster.others(leader)[worker % 2]).client().without_token();
         let client = client.with_timeout(TIMEOUT);
         let secret = if worker == 0 { counted.clone() } else { secret.clone() };
         let login = json!({ "role_id": role, "secret_id": secret });
-        let ends = Arc::clone(&ends);
-        working.spawn(async move { (worker, Work::run(client, login, ends).await) });
+        let (ends, rounds) = (Arc::clone(&ends), Arc::clone(&rounds));
+        working.spawn(async move { (worker, Work::run(client, login, ends, rounds).await) });
     }
     for _ in 0..2 {
         let leader = cluster.leader().await.unwrap();
-        tokio::time::timeout(TIMEOUT, async {
-            // Each leader serves requests for one second.
-            let before = std::time::Instant::now();
-            wait::until_now("some work", TIMEOUT, || match before.elapsed() > Duration::from_secs(1) {
-                true => Ok(()),
-                false => Err("not yet".to_owned()),
-            })
-            .await
-            .unwrap();
+        let before = rounds.load(Ordering::Relaxed);
+        wait::until_now("20 rounds under this leader", time_limit(Duration::from_secs(60)), || {
+            let done = rounds.load(Ordering::Relaxed) - before;
+            if done >= 20 { Ok(()) } else { Err(format!("{done} rounds")) }
         })
         .await
         .unwrap();
