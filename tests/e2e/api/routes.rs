@@ -137,7 +137,7 @@ async fn every_protected_route_refuses_requests_without_a_token() {
         for (place, at) in [("leader", leader), ("standby", standby)] {
             let client = cluster.at(at).client().without_token();
             let answer = visit.send(&client, &[]).await;
-            let wants = matches!(visit.route.access, Access::Token | Access::Sudo)
+            let wants = matches!(visit.route.access, Access::Token | Access::Sudo | Access::OfEngine)
                 || visit.route.path == "sys/internal/ui/mounts/*"
                 || visit.route.path.starts_with("sys/wrapping/");
             if visit.route.access == Access::KeyShares {

@@ -54,7 +54,9 @@ async fn unseal_and_use(cluster: &Cluster) {
         let data = get(path).await;
         // A later release may add fields. The counter of a quota falls when a token expires.
         for (name, value) in expected.as_object().unwrap().iter().filter(|(name, _)| *name != "counter") {
-            assert_eq!(&data[name], value, "{name} of {path}");
+            // Like Vault, later releases show `null` for a list of a role that was never set.
+            let found = if data[name].is_null() && *value == json!([]) { value } else { &data[name] };
+            assert_eq!(found, value, "{name} of {path}");
         }
     }
     assert_eq!(node.put("team/app", &json!({ "n": 4 })).await.unwrap(), 4);
