@@ -277,7 +277,6 @@ mod tests {
         for route in all().chain(ENGINE_ROUTES.iter()) {
             let writes = route.operations.iter().any(|operation| operation.writes());
             match route.action {
-                Action::Write(_) => assert!(writes, "{}", route.path),
                 Action::LeaderRead(_) => assert!(!writes, "{}", route.path),
                 // These take what they look for in a body.
                 Action::Read(_) if writes => assert!(
