@@ -31,7 +31,8 @@ pub struct EngineAction {
 /// Declares a handler that runs on every unsealed node, without a lock and without a log entry.
 ///
 /// It sees every write that was acknowledged before. If it writes nevertheless, that run is
-/// discarded, and the request runs again on the leader.
+/// discarded, and the request runs again on the leader. Such a write must do no harm if a client
+/// repeats the request, like the creation of a missing key.
 pub fn reads<F: RequestFields>(
     handler: impl Fn(&EngineRequest<'_>, F, &mut MountView) -> HandlerResult + Sync + 'static,
 ) -> Handler<EngineAction> {

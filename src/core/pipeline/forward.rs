@@ -47,7 +47,10 @@ impl Core {
     ) -> HandlerResult {
         let (_, replica) = self.open()?;
         request.base_index = replica.state().applied().log_id.map_or(0, |id| id.index);
-        let writes = route.writes(request.operation) || context.may_write.is_set();
+        // A POST that was declared as a read may still write there, for example to create its key.
+        let writes =
+            route.writes(request.operation) || request.operation.writes() || context.may_write.is_set();
+        context.may_write.set(writes);
         let mut request = Arc::new(request);
         let mut context = Arc::clone(context);
         let mut deadline = Instant::now() + self.settings.election_wait;

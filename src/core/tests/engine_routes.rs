@@ -194,6 +194,12 @@ async fn read_that_writes_runs_again_on_the_leader() {
         }
         assert!(runs_on_standby(&standby, operation, path, "{}").await, "{path}");
     }
+    // A wrapped request goes to the leader before its handler has run.
+    let (mut wrapped, context) = (request(Update, "keys/use/e", "{}"), RequestContext::default());
+    wrapped.wrap_ttl_s = Some(60);
+    let may_write = context.may_write.clone();
+    standby.core.handle_request(wrapped, context).await.0.result.unwrap();
+    assert!(may_write.is_set());
     // A failed read does not lose the writes that it wants to keep.
     assert_eq!(standby.write("keys/fail/d", "{}").await, Err(ApiError::invalid("failed")));
     assert_eq!(standby.data("keys/use/d").await["created"], false);
