@@ -89,19 +89,19 @@ impl<'a> MountView<'a> {
         self.list_page(folder, &Page::default())
     }
 
-    /// Lists the names in a folder that are on a page, sorted.
+    /// Lists the names in a folder that are on a page, sorted, and up to two more.
+    ///
+    /// The pipeline cuts the response to the length of the page.
     pub fn list_page(&mut self, folder: &[&str], page: &Page) -> Result<Vec<ListEntry>, ApiError> {
-        let mut names = self.txn.list_page(self.root, &full_path(&self.owner, folder), page)?;
-        if folder.is_empty() {
-            // The folders of the tasks.
-            names.retain(|entry| !entry.name.starts_with('/'));
-        }
-        Ok(names)
+        // At the top, the page may also have the two folders of the tasks.
+        let longer =
+            Page { after: page.after.clone(), limit: page.limit.map(|limit| limit.saturating_add(2)) };
+        Ok(without_tasks(self.txn.list_page(self.root, &full_path(&self.owner, folder), &longer)?))
     }
 
     /// Returns up to `limit` names in a folder, unsorted. The commit does not depend on them.
     pub fn some_names(&self, folder: &[&str], limit: usize) -> Result<Vec<ListEntry>, ApiError> {
-        self.txn.some_names(self.root, &full_path(&self.owner, folder), limit)
+        self.txn.some_names(self.root, &full_path(&self.owner, folder), limit).map(without_tasks)
     }
 
     /// Schedules a call of [`Engine::run_task`] with the name `task`, at the cluster time `at_ms`.
@@ -161,6 +161,12 @@ impl<'a> MountView<'a> {
         let upgraded_ms = mount.kv_upgrade?.upgraded_ms;
         Some((MountView { txn: self.txn, unsealed, mount, root: mount.id, owner: None }, upgraded_ms))
     }
+}
+
+/// Removes the folders of the tasks. Only their names begin with a slash.
+fn without_tasks(mut names: Vec<ListEntry>) -> Vec<ListEntry> {
+    names.retain(|entry| !entry.name.starts_with('/'));
+    names
 }
 
 fn full_path<'p>(owner: &'p Option<String>, path: &'p [&'p str]) -> Cow<'p, [&'p str]> {

@@ -147,6 +147,8 @@ async fn view_has_only_the_records_of_its_mount() {
     schedule(&node, "later", 10);
     assert_eq!((runs(&node, "a", "x"), runs(&node, "b", "x")), (1, 0));
     assert_eq!(in_view(&node, "a", |view| view.list(&[])).0.unwrap().len(), 1, "tasks are not listed");
+    let page = crate::logical::Page { limit: Some(1), ..Default::default() };
+    assert_eq!(in_view(&node, "a", |view| view.list_page(&[], &page)).0.unwrap()[0].name, "x");
 }
 
 #[tokio::test]
