@@ -10,7 +10,7 @@ use futures_util::future::join_all;
 use keystead_raft::{Consensus, ProposeError, ProposeOutcome};
 use parking_lot::Mutex;
 
-use super::{Progress, catch_panic, into_entry};
+use super::{Progress, catch_panic, into_entry, report};
 use crate::{
     barrier::MountId,
     core::{Core, registry},
@@ -50,7 +50,8 @@ impl Core {
                     result => result,
                 };
                 core.running_tasks.lock().remove(&key);
-                result
+                // For example, the record of the task is damaged.
+                result.inspect_err(|error| report("tasks", error))
             })
         });
         Ok(match tokio::time::timeout(STEP_WAIT, join_all(runs)).await {
