@@ -8,7 +8,7 @@ use crate::{
     logical::{ApiError, Page, record::Record},
     secret::SecretBytes,
     state::{
-        ListEntry, MountEntry, Parsed, Preparation, Transaction,
+        Cacheable, ListEntry, MountEntry, Preparation, Transaction,
         tasks::{Task, TaskId},
     },
     token::{CUBBYHOLE, Unsealed, token_hash},
@@ -60,7 +60,7 @@ impl<'a> MountView<'a> {
     /// Like [`get`](Self::get), but decrypts and parses the record only once for each change.
     ///
     /// The value is never stale. It is dropped when the node is sealed.
-    pub fn cached<T: Parsed>(&mut self, path: &[&str]) -> Result<Option<Arc<T>>, ApiError> {
+    pub fn cached<T: Cacheable>(&mut self, path: &[&str]) -> Result<Option<Arc<T>>, ApiError> {
         self.unsealed.parsed.get(self.root, &full_path(&self.owner, path), self.txn)
     }
 

@@ -254,7 +254,7 @@ impl VaultNode {
     pub fn attach(&self, core: &Arc<Core>) {
         // This fails only if it was set before, which does not happen.
         drop(self.core.set(Arc::downgrade(core)));
-        tokio::spawn(run_garbage_collection(Arc::downgrade(core), self.stopping.subscribe()));
+        tokio::spawn(run_background_work(Arc::downgrade(core), self.stopping.subscribe()));
         tokio::spawn(store_audit_hashes(Arc::downgrade(core), self.stopping.subscribe()));
         tokio::spawn(scrub(self.me.clone(), self.stopping.subscribe()));
         tokio::spawn(restore::collect_garbage(self.me.clone(), self.stopping.subscribe()));
@@ -463,7 +463,7 @@ async fn store_audit_hashes(core: Weak<Core>, mut stopping: watch::Receiver<bool
 
 /// Runs the background work of the leader: garbage collection, leases, scheduled tasks and more.
 /// The next step follows soon while there is more work.
-async fn run_garbage_collection(core: Weak<Core>, mut stopping: watch::Receiver<bool>) {
+async fn run_background_work(core: Weak<Core>, mut stopping: watch::Receiver<bool>) {
     const IDLE: Duration = Duration::from_secs(5);
     const SHORTEST: Duration = Duration::from_millis(1);
     const LONGEST: Duration = Duration::from_millis(20);
@@ -472,7 +472,7 @@ async fn run_garbage_collection(core: Weak<Core>, mut stopping: watch::Receiver<
         let wait = match core.upgrade() {
             None => return,
             Some(core) => match core.background_step().await {
-                // Garbage collection takes at most half of the time. Under load a step takes
+                // Background work takes at most half of the time. Under load a step takes
                 // longer, so there are fewer steps.
                 Ok(crate::core::Progress::More) => began.elapsed().clamp(SHORTEST, LONGEST),
                 // This node is not the leader, is sealed, or has no quorum.

@@ -20,7 +20,7 @@ pub use self::{
         DEFAULT_LEASE_TTL_S, DISABLED_RETENTION_MS, LeaseLimits, MOUNTS_PATH, MountCache, MountEntry,
         MountTable, PLUGIN_VERSION, TRIM_SLASHES, is_reserved,
     },
-    parsed_cache::{Parsed, ParsedCache},
+    parsed_cache::{Cacheable, ParsedCache},
     preparation::Preparation,
     record_cache::RecordCache,
     transaction::{

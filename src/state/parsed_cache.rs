@@ -16,7 +16,7 @@ const MAX_BYTES: usize = 32 << 20;
 const OVERHEAD_BYTES: usize = 512;
 
 /// A value that is built from one record and can be cached. It must wipe its secrets on drop.
-pub trait Parsed: Sized + Send + Sync + 'static {
+pub trait Cacheable: Sized + Send + Sync + 'static {
     /// The record that it is built from.
     type Stored: Record;
 
@@ -29,7 +29,7 @@ pub trait Parsed: Sized + Send + Sync + 'static {
     }
 }
 
-/// Cache of [`Parsed`] values, bounded in memory. An entry is valid for one version of its record.
+/// Cache of [`Cacheable`] values, bounded in memory. An entry is valid for one version of its record.
 ///
 /// Versions never repeat, not even after a restore, so a value is never stale.
 pub struct ParsedCache(Cache<RecordKey, (Version, Arc<dyn Any + Send + Sync>)>);
@@ -42,7 +42,7 @@ impl Default for ParsedCache {
 
 impl ParsedCache {
     /// Returns the value of a record as `txn` sees it. The commit fails if the record changes.
-    pub fn get<T: Parsed>(
+    pub fn get<T: Cacheable>(
         &self,
         mount: MountId,
         path: &[&str],

@@ -37,7 +37,7 @@ use crate::{
         json,
         record::record,
     },
-    state::Parsed,
+    state::Cacheable,
     token::TokenRecord,
 };
 
@@ -204,7 +204,7 @@ struct Revoked {
     serials: HashSet<Vec<u8>>,
 }
 
-impl Parsed for Revoked {
+impl Cacheable for Revoked {
     type Stored = Crl;
 
     fn parse(Crl(der): Crl) -> Result<Self, ApiError> {

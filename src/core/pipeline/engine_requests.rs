@@ -67,7 +67,8 @@ impl Core {
     /// and a read that writes runs again on the leader.
     pub(in crate::core) fn route_of(&self, request: &Request) -> Route {
         let route = routes::find_for(request);
-        let mounts = route.is_mounted().then(|| self.cached_record(&self.mounts).ok().flatten()).flatten();
+        let mounts =
+            route.is_engine_route().then(|| self.cached_record(&self.mounts).ok().flatten()).flatten();
         let of_engine = mounts.and_then(|mounts| engine_route(&mounts, &request.path, request.operation));
         of_engine.map_or(route, |of_engine| ENGINE_ROUTES[usize::from(of_engine.action.writes)])
     }
@@ -88,7 +89,7 @@ impl Core {
         if let Some(role) = request.path.as_str().strip_prefix(token::ROLES) {
             return Ok(token::TokenRole::load(role, txn)?.is_none());
         }
-        if !route.is_mounted() {
+        if !route.is_engine_route() {
             return Ok(false);
         }
         let table = self.mounts.table(&unsealed.barrier, txn)?;

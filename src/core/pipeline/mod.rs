@@ -370,8 +370,8 @@ impl Core {
     /// The type of the mount that handled a request. As in Vault, it is empty where no token is
     /// needed.
     fn mount_type(&self, path: &RequestPath, route: &Route, body: &ResponseBody) -> String {
-        let is_login =
-            route.is_mounted() && matches!(body, ResponseBody::Logical(logical) if logical.auth.is_some());
+        let is_login = route.is_engine_route()
+            && matches!(body, ResponseBody::Logical(logical) if logical.auth.is_some());
         if is_login || matches!(route.access, Access::Public | Access::OptionalToken) {
             return String::new();
         }

@@ -180,7 +180,7 @@ fn node_fn<F: RequestFields>(handler: impl for<'a> NodeHandler<'a, F>) -> NodeFn
 
 impl Route {
     /// Ignores unknown fields without a warning. Plain JSON and the status 204 never have one.
-    pub(in crate::core) fn lenient(mut self) -> Self {
+    pub(in crate::core) fn without_field_warnings(mut self) -> Self {
         self.warns_of_unknown_fields = false;
         self
     }
@@ -201,7 +201,7 @@ impl Route {
     }
 
     /// Whether this is the route of all secrets engines or auth methods, not that of one endpoint.
-    pub fn is_mounted(&self) -> bool {
+    pub fn is_engine_route(&self) -> bool {
         self.access == Access::OfEngine
     }
 

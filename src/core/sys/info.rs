@@ -41,17 +41,18 @@ pub(in crate::core) fn routes() -> Vec<Route> {
         route("sys/version-history", &[List], Access::Token, reads(version_history)),
         route("sys/config/state/sanitized", &[Read], Access::Token, on_node(configuration)),
         route("sys/in-flight-req", &[Read], Access::Token, on_node(in_flight_requests)),
-        route("sys/loggers", &[Read], Access::Token, on_node(read_log_levels)).lenient(),
+        route("sys/loggers", &[Read], Access::Token, on_node(read_log_levels)).without_field_warnings(),
         route("sys/loggers", &[Update], Access::Token, on_node(set_log_level)),
         route("sys/loggers", &[Delete], Access::Token, on_node(reset_log_level)),
-        route("sys/loggers/*", &[Read], Access::Token, on_node(read_log_levels)).lenient(),
+        route("sys/loggers/*", &[Read], Access::Token, on_node(read_log_levels)).without_field_warnings(),
         route("sys/loggers/*", &[Update], Access::Token, on_node(set_log_level)),
         route("sys/loggers/*", &[Delete], Access::Token, on_node(reset_log_level)),
         route("sys/internal/ui/namespaces", &[Read], Access::OptionalToken, reads(namespaces)),
         route("sys/internal/specs/openapi", &[Read], Access::OptionalToken, reads(openapi_document)),
         route("sys/replication/status", &[Read], Access::Public, on_node(replication_status)),
-        route("sys/leases", &[Read], Access::Sudo, on_node(irrevocable_leases)).lenient(),
-        route("sys/leases/count", &[Read], Access::Token, on_node(irrevocable_leases)).lenient(),
+        route("sys/leases", &[Read], Access::Sudo, on_node(irrevocable_leases)).without_field_warnings(),
+        route("sys/leases/count", &[Read], Access::Token, on_node(irrevocable_leases))
+            .without_field_warnings(),
     ]
 }
 

@@ -54,8 +54,9 @@ pub(in crate::core) fn routes() -> Vec<Route> {
         route("sys/seal-status", &[Read], Access::Public, local(seal_status)),
         route("sys/seal-backend-status", &[Read], Access::Public, local(seal_backends)),
         // The leader wraps the root key, so the state of its seals counts.
-        route("sys/seal-backend-sync", &[Read], Access::Sudo, effect(read_seal_wraps)).lenient(),
-        route("sys/seal-backend-sync", &[Update], Access::Sudo, effect(sync_seals)).lenient(),
+        route("sys/seal-backend-sync", &[Read], Access::Sudo, effect(read_seal_wraps))
+            .without_field_warnings(),
+        route("sys/seal-backend-sync", &[Update], Access::Sudo, effect(sync_seals)).without_field_warnings(),
         route("sys/unseal", &[Update], Access::Public, local(unseal)).ignoring_field_case(),
         route("sys/unseal-members", &[Update], Access::Public, local(unseal_members)),
         route("sys/verify-share", &[Update], Access::Public, local(verify_share)),

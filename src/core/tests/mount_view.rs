@@ -26,7 +26,7 @@ use crate::{
             tests::{Pet, PetV1},
         },
     },
-    state::{MountTable, Parsed, Preparation, Transaction, tasks},
+    state::{Cacheable, MountTable, Preparation, Transaction, tasks},
 };
 
 /// An engine without paths, whose tasks do what their names say.
@@ -36,7 +36,7 @@ pub struct TaskEngine;
 struct Count(u64);
 record!(Count);
 
-impl Parsed for Count {
+impl Cacheable for Count {
     type Stored = Self;
 
     fn parse(stored: Self) -> Result<Self, ApiError> {

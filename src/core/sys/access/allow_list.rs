@@ -33,8 +33,8 @@ use crate::{
 /// The endpoint `sys/config/allow-list`.
 pub(in crate::core) fn routes() -> Vec<Route> {
     vec![
-        route("sys/config/allow-list", &[Read], Access::Sudo, reads(read_list)).lenient(),
-        route("sys/config/allow-list", &[Update], Access::Sudo, writes(write_list)).lenient(),
+        route("sys/config/allow-list", &[Read], Access::Sudo, reads(read_list)).without_field_warnings(),
+        route("sys/config/allow-list", &[Update], Access::Sudo, writes(write_list)).without_field_warnings(),
         route("sys/config/allow-list", &[Delete], Access::Sudo, writes(delete_list)),
     ]
 }

@@ -25,11 +25,12 @@ use crate::{
 /// The endpoints that show what a token may do, such as `sys/capabilities`.
 pub(in crate::core) fn routes() -> Vec<Route> {
     vec![
-        route("sys/capabilities", &[Update], Access::Token, reads(of_token)).lenient(),
-        route("sys/capabilities-self", &[Update], Access::Token, reads(of_caller)).lenient(),
-        route("sys/capabilities-accessor", &[Update], Access::Token, reads(of_accessor)).lenient(),
+        route("sys/capabilities", &[Update], Access::Token, reads(of_token)).without_field_warnings(),
+        route("sys/capabilities-self", &[Update], Access::Token, reads(of_caller)).without_field_warnings(),
+        route("sys/capabilities-accessor", &[Update], Access::Token, reads(of_accessor))
+            .without_field_warnings(),
         route("sys/internal/ui/resultant-acl", &[Read], Access::Token, reads(resultant_acl)),
-        route("sys/policies/explain", &[Update], Access::Sudo, reads(explain)).lenient(),
+        route("sys/policies/explain", &[Update], Access::Sudo, reads(explain)).without_field_warnings(),
     ]
 }
 
@@ -106,9 +107,9 @@ pub(crate) fn check_policies<'a>(
 ) -> PolicyCheck<'a> {
     let operation = capability.operation();
     let route = routes::find(path, operation);
-    let access = if route.is_mounted() { engine_access(mounts, path, operation) } else { route.access };
+    let access = if route.is_engine_route() { engine_access(mounts, path, operation) } else { route.access };
     // On all other paths a write is an update, even if it creates something.
-    let has_create = route.is_mounted() || path.as_str().starts_with(token::ROLES);
+    let has_create = route.is_engine_route() || path.as_str().starts_with(token::ROLES);
     let creates = capability == Capability::Create && has_create;
     let decision = acl.authorize(&AclRequest { operation, creates, path, data, wrap_ttl_s });
     if capability == Capability::Sudo {

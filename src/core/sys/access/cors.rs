@@ -27,7 +27,7 @@ use crate::{
 /// The endpoint `sys/config/cors`.
 pub(in crate::core) fn routes() -> Vec<Route> {
     vec![
-        route("sys/config/cors", &[Read], Access::Sudo, reads(read_config)).lenient(),
+        route("sys/config/cors", &[Read], Access::Sudo, reads(read_config)).without_field_warnings(),
         route("sys/config/cors", &[Update], Access::Sudo, writes(write_config)),
         route("sys/config/cors", &[Delete], Access::Sudo, writes(delete_config)),
     ]

@@ -33,10 +33,10 @@ const UNWRAP_PATH: &str = "sys/wrapping/unwrap";
 pub(in crate::core) fn routes() -> Vec<Route> {
     vec![
         route("sys/wrapping/wrap", &[Update], Access::Token, writes(wrap_data)),
-        route("sys/wrapping/lookup", &[Read, Update], Access::Public, reads(lookup)).lenient(),
-        route("sys/wrapping/rewrap", &[Update], Access::Token, writes(rewrap)).lenient(),
+        route("sys/wrapping/lookup", &[Read, Update], Access::Public, reads(lookup)).without_field_warnings(),
+        route("sys/wrapping/rewrap", &[Update], Access::Token, writes(rewrap)).without_field_warnings(),
         // A wrapping token that unwraps itself needs no policy: see `unwraps_own_token`.
-        route(UNWRAP_PATH, &[Update], Access::Token, writes(unwrap)).lenient(),
+        route(UNWRAP_PATH, &[Update], Access::Token, writes(unwrap)).without_field_warnings(),
     ]
 }
 

@@ -23,9 +23,11 @@ use crate::{
 pub(in crate::core) fn routes() -> Vec<Route> {
     vec![
         // The leader knows why a member still has an old key.
-        route("sys/storage/raft/keys", &[Read], Access::Token, reads_on_leader(read_keys)).lenient(),
+        route("sys/storage/raft/keys", &[Read], Access::Token, reads_on_leader(read_keys))
+            .without_field_warnings(),
         route("sys/storage/raft/keys/rotate", &[Update], Access::Sudo, effect(rotate)),
-        route("sys/storage/raft/keys/config", &[Read], Access::Token, reads(read_config)).lenient(),
+        route("sys/storage/raft/keys/config", &[Read], Access::Token, reads(read_config))
+            .without_field_warnings(),
         route("sys/storage/raft/keys/config", &[Update], Access::Sudo, effect(write_config)),
     ]
 }

@@ -34,11 +34,13 @@ pub(in crate::core) fn routes() -> Vec<Route> {
         route("sys/storage/raft/remove-peer", &[Update], Access::Token, effect(remove_peer)),
         route("sys/storage/raft/promote", &[Update], Access::Token, effect(promote)),
         route("sys/storage/raft/demote", &[Update], Access::Token, effect(demote)),
-        route("sys/storage/raft/verify", &[Update], Access::Sudo, effect(verify_members)).lenient(),
-        route(AUTOPILOT_PATH, &[Read], Access::Token, reads(read_autopilot)).lenient(),
+        route("sys/storage/raft/verify", &[Update], Access::Sudo, effect(verify_members))
+            .without_field_warnings(),
+        route(AUTOPILOT_PATH, &[Read], Access::Token, reads(read_autopilot)).without_field_warnings(),
         route(AUTOPILOT_PATH, &[Update], Access::Token, effect(configure_autopilot)),
         // The leader knows the last index of every member.
-        route("sys/storage/raft/autopilot/state", &[Read], Access::Token, reads_on_leader(state)).lenient(),
+        route("sys/storage/raft/autopilot/state", &[Read], Access::Token, reads_on_leader(state))
+            .without_field_warnings(),
         route("sys/step-down", &[Update], Access::Sudo, effect(step_down)),
         route(SAFE_TO_STOP_PATH, &[Read], Access::Token, effect(safe_to_stop)),
     ]

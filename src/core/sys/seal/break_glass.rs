@@ -28,10 +28,10 @@ pub(in crate::core) fn routes() -> Vec<Route> {
         ("sys/break-glass/disable/init", "sys/break-glass/disable/update"),
     ] {
         routes.extend([
-            route(init_path, &[Read], Access::Sudo, effect(progress)).lenient(),
-            route(init_path, &[Update], Access::Sudo, effect(begin)).lenient(),
+            route(init_path, &[Read], Access::Sudo, effect(progress)).without_field_warnings(),
+            route(init_path, &[Update], Access::Sudo, effect(begin)).without_field_warnings(),
             route(init_path, &[Delete], Access::Sudo, effect(cancel)),
-            route(update_path, &[Update], Access::Sudo, effect(update)).lenient(),
+            route(update_path, &[Update], Access::Sudo, effect(update)).without_field_warnings(),
         ]);
     }
     routes

@@ -40,7 +40,7 @@ const MAX_UNSAVED_ENCRYPTIONS: u64 = 100_000;
 pub(in crate::core) fn routes() -> Vec<Route> {
     vec![
         route("sys/key-status", &[Read], Access::Token, reads(key_status)),
-        route("sys/rotate/config", &[Read], Access::Token, reads(read_config)).lenient(),
+        route("sys/rotate/config", &[Read], Access::Token, reads(read_config)).without_field_warnings(),
         route("sys/rotate/config", &[Update], Access::Sudo, writes(write_config)),
     ]
 }

@@ -28,9 +28,10 @@ use crate::{
 /// The endpoints for backups of encrypted key shares.
 pub(in crate::core) fn routes() -> Vec<Route> {
     vec![
-        route("sys/rekey/backup", &[Read], Access::Sudo, reads(read_backup)).lenient(),
+        route("sys/rekey/backup", &[Read], Access::Sudo, reads(read_backup)).without_field_warnings(),
         route("sys/rekey/backup", &[Delete], Access::Sudo, writes(delete_backup)),
-        route("sys/rekey/recovery-key-backup", &[Read], Access::Sudo, reads(read_backup)).lenient(),
+        route("sys/rekey/recovery-key-backup", &[Read], Access::Sudo, reads(read_backup))
+            .without_field_warnings(),
         route("sys/rekey/recovery-key-backup", &[Delete], Access::Sudo, writes(delete_backup)),
     ]
 }
