@@ -31,7 +31,7 @@ pub(in crate::core) fn routes() -> Vec<Route> {
         route("sys/internal/counters/activity", &[Read], Access::Token, reads(activity)),
         route("sys/internal/counters/config", &[Read], Access::Token, reads(counter_config)),
     ];
-    routes.map(Route::lenient).into()
+    routes.map(Route::without_field_warnings).into()
 }
 
 #[derive(Default, Deserialize, JsonSchema)]

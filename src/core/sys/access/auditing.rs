@@ -53,7 +53,7 @@ pub(in crate::core) fn routes() -> Vec<Route> {
         route(HEADER, &[Update], Access::Sudo, write_header),
         route(HEADER, &[Delete], Access::Sudo, delete_header),
     ];
-    routes.map(Route::lenient).into()
+    routes.map(Route::without_field_warnings).into()
 }
 
 /// Internal endpoint with which nodes store the chain heads of their audit devices.

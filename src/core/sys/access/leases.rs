@@ -40,7 +40,7 @@ pub(in crate::core) fn routes() -> Vec<Route> {
         route("sys/revoke-prefix/*", &[Update], Access::Sudo, writes(revoke_below)),
         route("sys/revoke-force/*", &[Update], Access::Sudo, writes(revoke_below)),
     ];
-    routes.map(Route::lenient).into()
+    routes.map(Route::without_field_warnings).into()
 }
 
 #[derive(Default, Deserialize, JsonSchema)]

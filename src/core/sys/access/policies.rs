@@ -35,5 +35,5 @@ pub(in crate::core) fn routes() -> Vec<Route> {
         route("sys/policies/password/*", &[Update], Access::Token, write),
         route("sys/policies/password/*", &[Delete], Access::Token, delete),
     ];
-    acl.into_iter().chain(password).map(Route::lenient).collect()
+    acl.into_iter().chain(password).map(Route::without_field_warnings).collect()
 }

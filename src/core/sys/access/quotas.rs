@@ -57,7 +57,7 @@ pub(in crate::core) fn routes() -> Vec<Route> {
         route("sys/quotas/lease-count/*", &[Update], Access::Token, write),
         route("sys/quotas/lease-count/*", &[Delete], Access::Token, delete),
     ]);
-    routes.into_iter().map(Route::lenient).collect()
+    routes.into_iter().map(Route::without_field_warnings).collect()
 }
 
 /// Returns the name in `sys/quotas/<type>/<name>`.

@@ -58,7 +58,7 @@ pub(in crate::core) fn routes() -> Vec<Route> {
         route(SCHEDULE, &[Delete], Access::Sudo, writes(delete_schedule)),
         route("sys/storage/raft/snapshot-auto/status/*", &[Read], Access::Token, reads(read_status)),
     ];
-    routes.map(Route::lenient).into()
+    routes.map(Route::without_field_warnings).into()
 }
 
 #[derive(Deserialize, JsonSchema)]
