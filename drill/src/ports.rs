@@ -28,10 +28,13 @@ pub fn free() -> Result<SocketAddr> {
     let mut given = GIVEN.lock().unwrap_or_else(PoisonError::into_inner);
     let given = given.get_or_insert_default();
     let slot = std::env::var("NEXTEST_TEST_GLOBAL_SLOT").ok().and_then(|slot| slot.parse::<u16>().ok());
+    // Other processes, such as a drill that a test has started, use the upper half of the ranges.
+    let by_process =
+        SLOTS / 2 + u16::try_from(std::process::id() % u32::from(SLOTS / 2)).expect("it is small");
     // `cargo test` runs all tests in one process, which continues in the next range when half of
     // one is used.
     let used_slots = u16::try_from(given.len()).expect("ports have 16 bits") / (COUNT / 2);
-    let first = FIRST + (slot.unwrap_or(0) + used_slots) % SLOTS * COUNT;
+    let first = FIRST + (slot.unwrap_or(by_process) + used_slots) % SLOTS * COUNT;
     for _ in 0..TRIES {
         let mut random = [0; 2];
         getrandom::fill(&mut random).expect("the system's generator works");
