@@ -52,12 +52,7 @@ async fn unseal_and_use(cluster: &Cluster) {
 
     for (path, expected) in fixture["reads"].as_object().unwrap() {
         let data = get(path).await;
-        // A later release may add fields. The counter of a quota falls when a token expires.
-        for (name, value) in expected.as_object().unwrap().iter().filter(|(name, _)| *name != "counter") {
-            // Like Vault, later releases show `null` for a list of a role that was never set.
-            let found = if data[name].is_null() && *value == json!([]) { value } else { &data[name] };
-            assert_eq!(found, value, "{name} of {path}");
-        }
+        assert!(contains(&data, expected), "{path}: {data} does not contain {expected}");
     }
     assert_eq!(node.put("team/app", &json!({ "n": 4 })).await.unwrap(), 4);
     let unwrapped = put("sys/wrapping/unwrap", json!({ "token": text("wrapping_token") })).await;
@@ -90,6 +85,19 @@ async fn unseal_and_use(cluster: &Cluster) {
     })
     .await
     .unwrap();
+}
+
+/// Whether a response still has all that the earlier release has shown. It may have more fields.
+fn contains(found: &Value, expected: &Value) -> bool {
+    match expected {
+        // The counter of a quota falls when a token expires.
+        Value::Object(fields) => {
+            fields.iter().all(|(name, value)| name == "counter" || contains(&found[name], value))
+        }
+        // Like Vault, later releases show `null` for a list of a role that was never set.
+        Value::Array(items) if items.is_empty() && found.is_null() => true,
+        _ => found == expected,
+    }
 }
 
 /// Returns the token of a login. `None` if it is refused.
