@@ -11,7 +11,7 @@ use rustls::ClientConfig;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::{Cli, Error, Net, Node, NodeConfig, Pki, Result, ports, wait};
+use crate::{Cli, Error, INSPECTABLE_VARIABLE, Net, Node, NodeConfig, Pki, Result, ports, wait};
 
 /// Maximum duration of an election in tests that do not measure it.
 pub const ELECTION_TIMEOUT: Duration = Duration::from_secs(15);
@@ -90,6 +90,7 @@ impl Builder {
             let mut config = cluster.new_node_config(&format!("{}{}", self.name, at + 1))?;
             if self.proxied {
                 config.cluster_advertised = ports::free()?;
+                config.environment.push((INSPECTABLE_VARIABLE.to_owned(), "1".to_owned()));
             }
             configs.push(config);
         }

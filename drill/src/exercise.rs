@@ -262,7 +262,14 @@ impl DrillCluster {
         let (mut disks, mut tokens) = (Vec::new(), None);
         let cluster = match drill {
             _ if !initialize => Box::pin(builder.start()).await?,
-            Drill::Partition => Box::pin(builder.with_net().ready()).await?,
+            Drill::Partition => {
+                let cluster = Box::pin(builder.with_net().ready()).await?;
+                if !cluster.net().sees_all_nodes() {
+                    let why = "the sockets of a program with capabilities are hidden: run the drill as root";
+                    return Err(Stop::Skipped(why.to_owned()));
+                }
+                cluster
+            }
             Drill::DiskFull => {
                 for at in NODES {
                     let disk = SmallDisk::mount(directory.path().join(at.to_string()));

@@ -39,7 +39,7 @@ pub use error::{Error, Result};
 pub use exercise::{Backup, DRILL_NODE, Drill, Settings, run};
 pub use load::{History, Load};
 pub use measurement::Measurement;
-pub use net::{Direction, Net};
+pub use net::{Direction, INSPECTABLE_VARIABLE, Net};
 pub use node::Node;
 pub use pki::{CertFiles, Pki};
 pub use process::Process;

@@ -25,6 +25,12 @@ use tokio::{
 
 use crate::{Error, Result};
 
+/// Environment variable with which a node lets other processes of its user inspect it.
+///
+/// The proxies must see the sockets of the nodes, which otherwise only root can. Such nodes have
+/// only made-up secrets.
+pub const INSPECTABLE_VARIABLE: &str = "KEYSTEAD_DRILL_INSPECTABLE";
+
 /// Direction of the data on a connection between two nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Direction {
@@ -79,6 +85,12 @@ impl Net {
             tasks.push(tokio::spawn(relay(shared.clone(), owner, listener, *back)));
         }
         Ok(Self { shared, tasks })
+    }
+
+    /// Whether the proxies can see the sockets of all nodes. If not, faults have no effect.
+    pub fn sees_all_nodes(&self) -> bool {
+        let sees = |pid: u32| std::fs::read_link(format!("/proc/{pid}/fd/1")).is_ok();
+        self.shared.pids.iter().all(|pid| sees(pid.load(Ordering::Acquire)))
     }
 
     /// Blocks one direction of all connections that `dialler` has opened to `dialled`.

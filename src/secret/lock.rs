@@ -43,13 +43,17 @@ pub fn can_lock() -> bool {
 
 /// Disables core dumps of this process, and access by debuggers of the same user.
 ///
+/// The nodes of a partition drill keep that access: see [`keystead_drill::INSPECTABLE_VARIABLE`].
+///
 /// # Errors
 /// The error of the operating system. Callers only warn, because a sandbox may forbid the calls.
 pub fn disable_core_dumps() -> io::Result<()> {
     use rustix::process::{Resource, Rlimit, setrlimit};
     setrlimit(Resource::Core, Rlimit { current: Some(0), maximum: Some(0) })?;
     #[cfg(target_os = "linux")]
-    rustix::process::set_dumpable_behavior(rustix::process::DumpableBehavior::NotDumpable)?;
+    if std::env::var_os(keystead_drill::INSPECTABLE_VARIABLE).is_none() {
+        rustix::process::set_dumpable_behavior(rustix::process::DumpableBehavior::NotDumpable)?;
+    }
     Ok(())
 }
 

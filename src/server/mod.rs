@@ -197,6 +197,12 @@ fn prepare_process(args: &ServerArgs, config: &ServerConfig) -> Result<(), Comma
     if let Err(error) = secret::disable_core_dumps() {
         tracing::warn!(%error, "core dumps cannot be disabled: a crash may write keys to the disk");
     }
+    let variable = keystead_drill::INSPECTABLE_VARIABLE;
+    if std::env::var_os(variable).is_some() {
+        tracing::warn!(
+            "{variable} is set, so other processes of this user can read the keys; unset it outside of drills"
+        );
+    }
     telemetry::install_metrics(&config.telemetry)?;
     Ok(())
 }
