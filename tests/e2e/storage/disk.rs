@@ -26,7 +26,8 @@ impl Disk {
     fn mount(path: PathBuf) -> Option<Self> {
         let mounted = SmallDisk::mount(path);
         if let Err(why) = &mounted {
-            skip(&format!("a small file system cannot be mounted, which needs root: {why}"));
+            eprintln!("{why}");
+            skip("a small file system cannot be mounted, which needs root");
         }
         mounted.ok().map(Self)
     }
