@@ -6,7 +6,6 @@
 //! stay visible.
 
 use std::fmt;
-use std::hint::black_box;
 
 use aes_siv::{KeyInit as _, siv::Aes256Siv};
 
@@ -172,21 +171,8 @@ impl PathSealer {
 
     /// Calls `work` with the cipher, then overwrites the stack: `aes-siv` leaves copies of the AES
     /// key there.
-    ///
-    /// `tests/e2e/security/memory.rs` finds these copies in a sealed node otherwise.
     fn with_cipher<R>(&self, work: impl FnOnce(&mut Aes256Siv) -> R) -> R {
-        #[inline(never)]
-        fn call<R>(key: &PathKey, work: impl FnOnce(&mut Aes256Siv) -> R) -> R {
-            work(&mut Aes256Siv::new(key.expose().into()))
-        }
-        /// Starts at the same stack depth as `call`, so it covers what `call` used.
-        #[inline(never)]
-        fn overwrite_stack() {
-            black_box(&mut [0_u8; STACK_BYTES]);
-        }
-        let result = call(&self.0, work);
-        overwrite_stack();
-        result
+        crate::secret::wiping_stack::<STACK_BYTES, R>(|| work(&mut Aes256Siv::new(self.0.expose().into())))
     }
 }
 

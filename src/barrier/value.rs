@@ -72,7 +72,9 @@ impl ZeroizeOnDrop for Cipher {}
 impl ValueCipher {
     /// Creates the cipher for a barrier key. `term` is the key term.
     pub(super) fn new(term: u32, key: &BarrierKey) -> Self {
-        let cipher = Locked::new(Cipher(Aes256GcmSiv::new(key.expose().into())));
+        // The key schedule begins with the key. It is built on the stack, and then moved.
+        let build = || Locked::new(Cipher(Aes256GcmSiv::new(key.expose().into())));
+        let cipher = crate::secret::wiping_stack::<{ 128 << 10 }, _>(build);
         Self { term, cipher }
     }
 

@@ -22,12 +22,14 @@ mod comparison_tests;
 mod entropy;
 mod keys;
 mod lock;
+mod stack;
 mod text;
 
 pub use bytes::SecretBytes;
 pub use entropy::{add_entropy, fill_key};
 pub use keys::{BarrierKey, DerivedKey, Kek, LogKey, PathKey, PersistentKey, RootKey, ShareBytes};
 pub use lock::{Locked, can_lock, disable_core_dumps, mlock_failures, set_mlock};
+pub(crate) use stack::wiping_stack;
 pub use text::SecretString;
 
 /// Fills `bytes` from the operating system's random generator.
