@@ -606,11 +606,9 @@ pub fn cluster_allowing(audit: &AllowedDevices) -> (TestNode, TestNode) {
     cluster_with(&Settings { audit: audit.clone(), ..Settings::default() })
 }
 
-/// Creates a leader and a standby with these settings, but short timeouts.
-pub fn cluster_with(settings: &Settings) -> (TestNode, TestNode) {
-    let shared = SharedState::new();
-    let unsealed = Arc::new(Unsealed {
-        barrier: Arc::new(Barrier::new(VaultId([7; 16]), Keyring::generate(1_000))),
+fn unsealed_with(keyring: Keyring) -> Arc<Unsealed> {
+    Arc::new(Unsealed {
+        barrier: Arc::new(Barrier::new(VaultId([7; 16]), keyring)),
         vault_id: VaultId([7; 16]),
         cluster_id: "id".to_owned(),
         cluster_name: "test".to_owned(),
@@ -618,7 +616,13 @@ pub fn cluster_with(settings: &Settings) -> (TestNode, TestNode) {
         tokens: crate::token::TokenCache::default(),
         parsed: crate::state::ParsedCache::default(),
         leases: crate::quota::LeaseCounter::default(),
-    });
+    })
+}
+
+/// Creates a leader and a standby with these settings, but short timeouts.
+pub fn cluster_with(settings: &Settings) -> (TestNode, TestNode) {
+    let shared = SharedState::new();
+    let unsealed = unsealed_with(Keyring::generate(1_000));
     shared.apply_writes(initial_writes(&unsealed, &SecretString::new(ROOT.to_owned()), 1_000, true).unwrap());
     let caches = Arc::new(Caches::default());
     shared.state.set_observer(Arc::clone(&caches) as Arc<dyn Observer>);
@@ -662,6 +666,14 @@ pub fn request(operation: Operation, path: &str, data: &str) -> Request {
 }
 
 impl TestNode {
+    /// Gives this node a new barrier key. Other nodes keep their keys.
+    pub fn rotate_barrier_key(&self) {
+        let mut unsealed = self.node.unsealed.lock();
+        let mut keyring = unsealed.as_ref().expect("the node is unsealed").barrier.keyring().duplicate();
+        keyring.rotate(2_000);
+        *unsealed = Some(unsealed_with(keyring));
+    }
+
     /// Runs a request with the root token. `data` is a JSON object.
     pub async fn call(&self, operation: Operation, path: &str, data: &str) -> Result<ResponseBody, ApiError> {
         self.core.handle(request(operation, path, data)).await.result

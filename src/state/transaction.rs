@@ -25,7 +25,7 @@ use super::{
     preparation::Prepared,
 };
 use crate::{
-    barrier::{Barrier, MountId, RecordType},
+    barrier::{Barrier, MountId, OpenValueError, RecordType},
     logical::{
         ApiError, Page, Response,
         record::{Record, kind},
@@ -133,6 +133,8 @@ pub struct Transaction {
     /// Writes that are committed even if the request fails.
     kept_writes: BTreeMap<RecordKey, Pending>,
     is_deletion: bool,
+    /// Whether a record was encrypted with a newer key than `barrier` has.
+    needs_newer_keys: bool,
     /// What [`hold`](Self::hold) keeps alive until the outcome of the log entry is known.
     guards: Vec<Box<dyn Send + Sync>>,
     listings: Listings,
@@ -170,6 +172,7 @@ impl Transaction {
             writes: BTreeMap::new(),
             kept_writes: BTreeMap::new(),
             is_deletion: false,
+            needs_newer_keys: false,
             guards: Vec::new(),
             listings: Listings::All,
             preparation: None,
@@ -247,6 +250,12 @@ impl Transaction {
         self.listings == Listings::PermitNeeded
     }
 
+    /// Whether a read failed because the barrier key was rotated after the caller took its keys.
+    /// The caller takes the keys again, and runs the request again.
+    pub fn needs_newer_keys(&self) -> bool {
+        self.needs_newer_keys
+    }
+
     /// Restore generation of the state: each restore of a snapshot increases it.
     pub fn generation(&self) -> u32 {
         self.state.applied().generation
@@ -313,10 +322,14 @@ impl Transaction {
         let Some(record) = record else {
             return Ok(None);
         };
-        let value = self
-            .barrier
-            .open_value(kind, key.as_bytes(), &record.value)
-            .map_err(|error| ApiError::internal("opening a record", &error))?;
+        let value =
+            self.barrier.open_value(kind, key.as_bytes(), &record.value).map_err(|error| match error {
+                OpenValueError::UnknownKeyTerm { .. } => {
+                    self.needs_newer_keys = true;
+                    ApiError::Internal(error.to_string())
+                }
+                _ => ApiError::internal("opening a record", &error),
+            })?;
         Ok(Some((value, version)))
     }
 

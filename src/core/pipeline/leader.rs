@@ -111,17 +111,23 @@ async fn run_transaction(
     handler: TxnFn,
     replica: &dyn Consensus,
 ) -> Result<LeaderOutcome, ApiError> {
-    let UncheckedCall { core, request, context, unsealed, .. } = *call;
+    let UncheckedCall { core, request, context, .. } = *call;
     let mut ticket = core.record_locks.ticket();
     let (mut permit, mut prepared) = (None, None);
     let mut conflicts = 0;
     while conflicts <= MAX_RERUNS {
+        // The barrier key may have been rotated while the request waited.
+        let Some(unsealed) = core.node.unsealed() else { return Ok(LeaderOutcome::NotLeader) };
+        let call = &UncheckedCall { unsealed: &unsealed, ..*call };
         let mut txn = Transaction::begin(&unsealed.barrier, replica);
         txn.set_listing_permit(permit.as_ref());
         txn.set_prepared(prepared.clone())?;
         let result = blocking_if(request.operation == Operation::List, || {
             call.run(handler, UseLimit::Counted, &mut txn)
         });
+        if txn.needs_newer_keys() && core.node.unsealed().is_none_or(|now| !Arc::ptr_eq(&now, &unsealed)) {
+            continue;
+        }
         if txn.needs_listing_permit() {
             ticket.release();
             permit = Some(ListingPermit::wait(&request.client_address).await?);
@@ -276,9 +282,10 @@ mod tests {
     use super::*;
     use crate::{
         barrier::MountId,
-        core::test_replica::{leader, request},
+        core::test_replica::{cluster, leader, request},
+        logical::record::kind,
         secret::SecretString,
-        state::record_key,
+        state::{record_key, seal_record},
     };
 
     #[tokio::test]
@@ -299,5 +306,42 @@ mod tests {
         assert_eq!(*node.node.heard.lock(), 0);
         node.read("sys/ha/safe-to-stop").await.unwrap();
         assert_eq!(*node.node.heard.lock(), 1);
+    }
+
+    #[tokio::test]
+    async fn write_that_waits_across_a_key_rotation_succeeds() {
+        let node = leader();
+        node.write("secret/data/a", r#"{"data":{}}"#).await.unwrap();
+        let (unsealed, _) = node.core.open().unwrap();
+        let mounts = record_key(&unsealed.barrier, MountId::VAULT, &["mounts"]).unwrap();
+        let mut ticket = node.core.record_locks.ticket();
+        assert!(ticket.lock_or_enqueue(&node.core.record_locks.lock_set([&mounts], [], [&mounts])));
+        let core = Arc::clone(&node.core);
+        let waiting = tokio::spawn(async move {
+            core.handle(request(Operation::Update, "secret/data/a", r#"{"data":{}}"#)).await
+        });
+        // This runtime has one thread, so the request runs until it waits for the lock.
+        for _ in 0..100 {
+            tokio::task::yield_now().await;
+        }
+        assert!(!waiting.is_finished());
+        node.rotate_barrier_key();
+        let (rotated, _) = node.core.open().unwrap();
+        let mut txn = Transaction::begin(&rotated.barrier, &*node.replica);
+        let mount =
+            node.core.mounts.table(&rotated.barrier, &mut txn).unwrap().route("secret/").unwrap().0.id;
+        let metadata = txn.get(mount, &["m", "a"], kind::KV2_META).unwrap().unwrap();
+        let write = seal_record(&rotated.barrier, mount, &["m", "a"], kind::KV2_META, &metadata).unwrap();
+        node.replica.shared.apply_writes(vec![write]);
+        drop(ticket);
+        waiting.await.unwrap().result.unwrap();
+    }
+
+    #[tokio::test]
+    async fn read_with_keys_from_before_a_rotation_succeeds() {
+        let (leader, standby) = cluster();
+        leader.rotate_barrier_key();
+        leader.write("secret/data/a", r#"{"data":{"n":1}}"#).await.unwrap();
+        assert_eq!(standby.data("secret/data/a").await["data"]["n"], 1);
     }
 }

@@ -322,7 +322,7 @@ impl Core {
         let mut reruns = 0;
         let mut permit = None;
         loop {
-            let (unsealed, replica) = self.open()?;
+            let (_, replica) = self.open()?;
             let barrier = match context.stale {
                 true => replica.stale_read_barrier().await,
                 false => replica.read_barrier().await,
@@ -339,6 +339,8 @@ impl Core {
                     continue;
                 }
             };
+            // After the wait, this node has the keys of every acknowledged write and batch token.
+            let (unsealed, _) = self.open()?;
             let mut txn = Transaction::begin_at(&unsealed.barrier, &*replica, barrier.cluster_time_ms);
             txn.set_listing_permit(permit.as_ref());
             let result = blocking_if(request.operation == Operation::List, || work(&unsealed, &mut txn));
@@ -355,7 +357,7 @@ impl Core {
                 context.may_write.set(true);
                 return Err(ApiError::LeaderOnly);
             }
-            if txn.reads_are_consistent()? && replica.confirm_read(&barrier) {
+            if !txn.needs_newer_keys() && txn.reads_are_consistent()? && replica.confirm_read(&barrier) {
                 return result;
             }
             // The leader can lock what the request reads. Listings take long, so they go there sooner.
