@@ -20,9 +20,9 @@ pub enum Access {
     Public,
     /// Every client, to get a token. Quotas and metrics count the request as a login.
     Login,
-    /// Clients with a token whose policies allow the request.
+    /// The client needs a token. Its policies must allow the request.
     Token,
-    /// Clients with a token whose policies allow the request and grant `sudo`.
+    /// As `Token`, and the policies must also grant `sudo`.
     Sudo,
     /// Every client. A valid token shows more.
     OptionalToken,

@@ -63,7 +63,7 @@ pub(super) fn check_client_address(core: &Core, rules: &ListenerRules, head: &Pa
     metrics::counter!("keystead_api_clients_refused_total").increment(1);
     if let Some(times) = LOG_LIMIT.check() {
         let list = if cluster_list.is_some() { "sys/config/allow-list" } else { "client_authorized_addrs" };
-        tracing::warn!(%address, list, times, "refused clients whose addresses are not on the allow list");
+        tracing::warn!(%address, list, times, "refused a client: its address is not on the allow list");
     }
     Err(ApiError::Forbidden(format!("client address {address} is not on the allow list")))
 }

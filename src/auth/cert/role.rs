@@ -50,7 +50,7 @@ pub(super) struct RoleFields {
     allowed_organizational_units: Option<Vec<String>>,
     /// Extensions that the certificate must have, as oid:pattern.
     required_extensions: Option<Vec<String>>,
-    /// OIDs of extensions whose values become metadata of the token.
+    /// OIDs of certificate extensions. The token gets their values as metadata.
     allowed_metadata_extensions: Option<Vec<String>>,
     /// Oldest name of token_ttl.
     lease: Option<Ttl>,
@@ -89,7 +89,7 @@ pub struct Role {
     pub allowed_organizational_units: Vec<String>,
     /// Extensions that the certificate must have, as `oid:pattern`.
     pub required_extensions: Vec<String>,
-    /// OIDs of extensions whose values become metadata of the token.
+    /// OIDs of certificate extensions. The token gets their values as metadata.
     pub allowed_metadata_extensions: Vec<String>,
     /// Display name of the tokens, which appears in audit entries.
     pub display_name: String,

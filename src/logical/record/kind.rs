@@ -60,7 +60,7 @@ kinds! {
     WRAPPED = 22,
     /// Revoked token whose children and leases the garbage collection still has to revoke.
     TOKEN_GONE = 23,
-    /// Path prefixes whose leases were revoked.
+    /// Path prefixes below which an operator has revoked all leases.
     REVOCATIONS = 24,
     /// Batch token. It is sealed but not stored.
     BATCH_TOKEN = 25,
