@@ -150,7 +150,7 @@ async fn dev_nodes_exit_with_their_parent() {
 
 #[tokio::test]
 async fn a_single_dev_server_behaves_like_vaults() {
-    let address = ports::free().unwrap();
+    let address = ports::free_row(1, 2).unwrap();
     let args = ["-dev-root-token-id=myroot", &format!("-dev-listen-address={address}")];
     let dev = Dev::start(&args, "Root Token:").await;
     assert_eq!(dev.export("VAULT_ADDR"), format!("http://{address}"));
@@ -193,7 +193,7 @@ fn vault(program: &Path, dev: &Dev, token: &str, args: &[&str]) -> String {
 
 async fn dev_for_vault() -> (std::path::PathBuf, Dev) {
     let program = crate::common::vault_program();
-    let listen = format!("-dev-listen-address={}", ports::free().unwrap());
+    let listen = format!("-dev-listen-address={}", ports::free_row(1, 2).unwrap());
     let dev = Dev::start(&["-dev-root-token-id=root", &listen], "Root Token:").await;
     vault(&program, &dev, "root", &["kv", "put", "secret/app", "a=1"]);
     (program, dev)

@@ -34,7 +34,7 @@ impl Vault {
 
     /// Starts `program` with a configuration file.
     async fn start_with(program: &Path, config: &str) -> Vault {
-        let (home, address) = (tempfile::tempdir().unwrap(), ports::free().unwrap());
+        let (home, address) = (tempfile::tempdir().unwrap(), ports::free_row(1, 2).unwrap());
         let mut command = Command::new(program);
         command.args(["server", "-dev", "-dev-no-store-token", "-dev-root-token-id=root"]);
         std::fs::write(home.path().join("config.hcl"), config).unwrap();

@@ -145,7 +145,7 @@ struct Vault {
 impl Vault {
     async fn start() -> Self {
         let program = vault_program();
-        let (home, address) = (tempfile::tempdir().unwrap(), ports::free().unwrap());
+        let (home, address) = (tempfile::tempdir().unwrap(), ports::free_row(1, 2).unwrap());
         let mut command = Command::new(program);
         command.args(["server", "-dev-tls", "-dev-no-store-token", "-dev-root-token-id=root"]).env_clear();
         command.arg(format!("-dev-tls-cert-dir={}", home.path().display()));
