@@ -260,10 +260,14 @@ async fn requests_that_cannot_be_audited_are_refused() {
     })
     .await
     .unwrap();
-    assert_eq!(admin(&client, "GET", "secret/data/a", Value::Null).await, 500, "reads, too");
-    let health = client.call("GET", "sys/health", None).await.unwrap().json();
-    let warned = health["warnings"].to_string();
-    assert!(warned.contains("audit device file/ does not record"), "{warned}");
+    // A shorter entry may still fit into the last page. It ends the warning until the next failure.
+    wait::until("the warning", time_limit(TIMEOUT), || async {
+        assert_eq!(admin(&client, "GET", "secret/data/a", Value::Null).await, 500, "reads, too");
+        let warned = client.call("GET", "sys/health", None).await.unwrap().json()["warnings"].to_string();
+        if warned.contains("audit device file/ does not record") { Ok(()) } else { Err(warned) }
+    })
+    .await
+    .unwrap();
 
     // One working device is enough for requests to continue. The lost device is a socket, the file
     // device works again.
