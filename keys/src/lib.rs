@@ -1,0 +1,1 @@
+//! Keys of clients: their model, algorithms and formats.
