@@ -13,6 +13,7 @@ mod cli;
 mod clients;
 mod cluster;
 mod hostile;
+mod keys;
 mod operations;
 mod seal;
 mod security;
