@@ -118,6 +118,30 @@ pub enum ApiError {
     /// creates it, so it is never sent between nodes.
     #[error("local node not active but active cluster node not found: {0}")]
     NoLeaderBecause(String),
+    /// 400, or 503 for [`KeyErrorCode::Unavailable`]: a transit key cannot do what was asked.
+    ///
+    /// Nodes below feature level 4 cannot decode it. They never get it, because they have no keys.
+    #[error("{1}")]
+    Key(KeyErrorCode, String),
+}
+
+/// Why a transit key cannot do what was asked. Other APIs than Vault's have a status for each.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
+pub enum KeyErrorCode {
+    /// No key has this name, alias or id.
+    NotFound,
+    /// Another key has this name or alias.
+    Exists,
+    /// The key is disabled.
+    Disabled,
+    /// The deletion of the key is scheduled.
+    PendingDeletion,
+    /// The ciphertext is malformed or altered, or it belongs to another key or context.
+    InvalidCiphertext,
+    /// The type or usage of the key does not permit the operation.
+    WrongUsage,
+    /// The HSM of the key does not answer. The client can try again.
+    Unavailable,
 }
 
 impl ApiError {

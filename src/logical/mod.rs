@@ -22,7 +22,7 @@ pub mod uuid;
 #[cfg(test)]
 pub use self::path::{MAX_PATH_BYTES, MAX_PATH_SEGMENTS, MAX_SEGMENT_BYTES};
 pub use self::{
-    error::ApiError,
+    error::{ApiError, KeyErrorCode},
     glob::glob_matches,
     page::Page,
     path::{RequestPath, RequestPathError, segments},

@@ -150,6 +150,8 @@ pub struct Logical {
     pub renewable: bool,
     /// See [`ResponseBody::set_mount_type`].
     pub mount_type: String,
+    /// An HTTP status other than 200, for a batch in which items have failed.
+    pub status: Option<u16>,
 }
 
 /// The description of a new or renewed token. Fields and order are Vault's.
@@ -359,6 +361,8 @@ enum WireBody {
     Health { state: HealthState, code: Option<u16>, body: String },
     Text { content_type: String, body: String },
     Redirect { location: String },
+    // Only the transit engine sends it, so nodes below feature level 4 never get it.
+    WithStatus(u16, WireLogical),
 }
 
 #[derive(Encode, Decode)]
@@ -423,7 +427,10 @@ fn encode_body(body: &ResponseBody) -> WireBody {
     match body {
         // Only the node that the client has asked can stream a response.
         ResponseBody::NoContent | ResponseBody::Download(_) => WireBody::NoContent,
-        ResponseBody::Logical(inner) => WireBody::Logical(logical(inner)),
+        ResponseBody::Logical(inner) => match inner.status {
+            Some(status) => WireBody::WithStatus(status, logical(inner)),
+            None => WireBody::Logical(logical(inner)),
+        },
         ResponseBody::NotFound(inner) => WireBody::NotFound(logical(inner)),
         ResponseBody::KvVersion(secret) => WireBody::Logical(WireLogical {
             data: Some(SecretString::new(secret.to_text())),
@@ -458,11 +465,15 @@ fn decode_body(body: WireBody) -> HandlerResult {
             lease_id: logical.lease_id,
             renewable: logical.renewable,
             mount_type: String::new(),
+            status: None,
         })
     };
     Ok(match body {
         WireBody::NoContent => ResponseBody::NoContent,
         WireBody::Logical(inner) => ResponseBody::Logical(logical(inner)?),
+        WireBody::WithStatus(status, inner) => {
+            ResponseBody::Logical(Logical { status: Some(status), ..logical(inner)? })
+        }
         WireBody::NotFound(inner) => ResponseBody::NotFound(logical(inner)?),
         WireBody::Raw(body) => ResponseBody::Raw(body),
         WireBody::Health { state, code, body } => ResponseBody::Health { state, code, body },
@@ -501,6 +512,7 @@ mod tests {
         round_trip(Ok(ResponseBody::data(data.clone())));
         round_trip(Ok(ResponseBody::data_and_top_level(data.clone()).with_warnings(vec!["w".to_owned()])));
         round_trip(Ok(ResponseBody::NotFound(Logical { data: Some(data), ..Logical::default() })));
+        round_trip(Ok(ResponseBody::Logical(Logical { status: Some(207), ..Logical::default() })));
         round_trip(Ok(ResponseBody::Raw("{}".to_owned())));
         round_trip(Ok(ResponseBody::Health {
             state: HealthState::Standby,

@@ -2,7 +2,7 @@
 
 use http::StatusCode;
 
-use crate::logical::{ApiError, HandlerResult, HealthState, ResponseBody};
+use crate::logical::{ApiError, HandlerResult, HealthState, KeyErrorCode, Logical, ResponseBody};
 
 /// Returns the HTTP status code for the result of a request.
 pub fn status(result: &HandlerResult) -> StatusCode {
@@ -15,6 +15,9 @@ pub fn status(result: &HandlerResult) -> StatusCode {
 fn of_answer(answer: &ResponseBody) -> StatusCode {
     match answer {
         ResponseBody::NoContent => StatusCode::NO_CONTENT,
+        ResponseBody::Logical(Logical { status: Some(status), .. }) => {
+            StatusCode::from_u16(*status).unwrap_or(StatusCode::BAD_REQUEST)
+        }
         ResponseBody::Logical(_)
         | ResponseBody::KvVersion(_)
         | ResponseBody::Raw(_)
@@ -60,7 +63,9 @@ fn of_error(error: &ApiError) -> StatusCode {
         | ApiError::NoLeader
         | ApiError::NoLeaderBecause(_)
         | ApiError::LeaderOnly
-        | ApiError::Busy(_) => StatusCode::SERVICE_UNAVAILABLE,
+        | ApiError::Busy(_)
+        | ApiError::Key(KeyErrorCode::Unavailable, _) => StatusCode::SERVICE_UNAVAILABLE,
+        ApiError::Key(..) => StatusCode::BAD_REQUEST,
     }
 }
 

@@ -276,7 +276,7 @@ async fn a_rolling_upgrade_raises_the_feature_level() {
     assert!(!cluster.at(2).wait_for_exit(TIMEOUT).await.unwrap().success());
     let log = cluster.at(2).log();
     assert!(
-        log.contains("this release is at feature level 1") && log.contains("at level 3 or newer"),
+        log.contains("this release is at feature level 1") && log.contains("at level 4 or newer"),
         "{log}"
     );
     // A new node with the old release cannot join either.
