@@ -18,6 +18,19 @@ type Step<T> = &'static (dyn Fn(&EngineRequest<'_>, &mut MountView) -> Result<T,
 /// A function that says whether the object in the path of a request exists.
 pub type Exists = fn(&EngineRequest<'_>, &mut MountView) -> Result<bool, ApiError>;
 
+/// A function that returns the own name of the object that has a name or alias, if there is one.
+pub type FindName = fn(&str, &mut MountView) -> Result<Option<String>, ApiError>;
+
+/// What kind of names the path of a request has.
+pub enum Names {
+    /// Each is the own name of an object.
+    Own,
+    /// One names no object, and none is an alias.
+    Unknown,
+    /// One is an alias. This is the path with the objects' own names.
+    Replaced(String),
+}
+
 /// The functions of an [`EngineRoute`].
 #[derive(Clone, Copy)]
 pub struct EngineAction {
@@ -26,6 +39,7 @@ pub struct EngineAction {
     run: Step<ResponseBody>,
     prepare: Option<Step<Preparation>>,
     exists: Option<Exists>,
+    find_name: Option<FindName>,
 }
 
 /// Declares a handler that runs on every unsealed node, without a lock and without a log entry.
@@ -36,14 +50,26 @@ pub struct EngineAction {
 pub fn reads<F: RequestFields>(
     handler: impl Fn(&EngineRequest<'_>, F, &mut MountView) -> HandlerResult + Sync + 'static,
 ) -> Handler<EngineAction> {
-    Handler::new::<F>(EngineAction { writes: false, run: step(handler), prepare: None, exists: None })
+    Handler::new::<F>(EngineAction {
+        writes: false,
+        run: step(handler),
+        prepare: None,
+        exists: None,
+        find_name: None,
+    })
 }
 
 /// Declares a handler that runs on the leader. Its writes take effect together, and at most once.
 pub fn writes<F: RequestFields>(
     handler: impl Fn(&EngineRequest<'_>, F, &mut MountView) -> HandlerResult + Sync + 'static,
 ) -> Handler<EngineAction> {
-    Handler::new::<F>(EngineAction { writes: true, run: step(handler), prepare: None, exists: None })
+    Handler::new::<F>(EngineAction {
+        writes: true,
+        run: step(handler),
+        prepare: None,
+        exists: None,
+        find_name: None,
+    })
 }
 
 fn step<F: RequestFields, T>(
@@ -57,7 +83,8 @@ fn step<F: RequestFields, T>(
 impl EngineRoute {
     /// Adds slow work before the transaction, such as a question to another server.
     ///
-    /// The handler gets the result from [`MountView::prepared`]. Only the leader does such work.
+    /// The handler gets the result from [`MountView::prepared`]. The node that runs the handler
+    /// does the work.
     pub fn prepare<F: RequestFields>(
         mut self,
         prepare: impl Fn(&EngineRequest<'_>, F, &mut MountView) -> Result<Preparation, ApiError> + Sync + 'static,
@@ -72,6 +99,46 @@ impl EngineRoute {
     pub fn exists(mut self, exists: Exists) -> Self {
         self.action.exists = Some(exists);
         self
+    }
+
+    /// Lets clients use an alias for each segment of the path that is `{name}` or `{..._name}`.
+    ///
+    /// Policies, audit entries and the handler see the name that `find_name` returns.
+    pub fn aliases(mut self, find_name: FindName) -> Self {
+        self.action.find_name = Some(find_name);
+        self
+    }
+
+    /// Whether the route was declared with [`aliases`](Self::aliases).
+    pub fn has_aliases(&self) -> bool {
+        self.action.find_name.is_some()
+    }
+
+    /// Looks up the names in the path of a request.
+    ///
+    /// # Errors
+    /// When the state cannot be read.
+    pub fn resolve_aliases(
+        &self,
+        request: &EngineRequest<'_>,
+        view: &mut MountView,
+    ) -> Result<Names, ApiError> {
+        let Some(find_name) = self.action.find_name else { return Ok(Names::Own) };
+        let (mut segments, mut names) = (Vec::new(), Names::Own);
+        for (declared, sent) in self.path.split('/').zip(request.path.split('/')) {
+            let name =
+                if declared.ends_with("name}") { find_name(sent, view)? } else { Some(sent.to_owned()) };
+            if name.is_none() {
+                names = Names::Unknown;
+            }
+            segments.push(name.unwrap_or_else(|| sent.to_owned()));
+        }
+        let path = segments.join("/");
+        Ok(if path == request.path {
+            names
+        } else {
+            Names::Replaced(format!("{}{path}", request.mount.path))
+        })
     }
 
     /// Whether a request creates its object. False for a route without [`exists`](Self::exists).

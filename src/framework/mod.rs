@@ -14,7 +14,7 @@ mod token_params;
 mod view;
 
 pub use self::{
-    action::{EngineRoute, dispatch, reads, writes},
+    action::{EngineRoute, Names, dispatch, reads, writes},
     auth_method::{AuthMethod, login_response},
     engine::{Description, Engine, EngineRequest, list_response, to_json_bytes},
     route::{Access, route},

@@ -137,6 +137,11 @@ impl<'a> MountView<'a> {
         Err(self.txn.prepare(|txn| start(&mut MountView { txn, unsealed, mount, root, owner })))
     }
 
+    /// Whether slow work is done, and nothing that it is based on has changed.
+    pub fn is_prepared(&self) -> bool {
+        self.txn.is_prepared()
+    }
+
     /// Returns the result of the slow work. Fails if there is none of the type `T`.
     pub fn prepared<T: Clone + 'static>(&self) -> Result<T, ApiError> {
         self.txn.prepared()

@@ -169,6 +169,12 @@ pub enum RateLimitDecision {
 }
 
 impl RateLimits {
+    /// Returns the name of the quota that counts the requests to a path, other than logins.
+    pub(crate) fn quota_name(&self, path: &str) -> Option<&str> {
+        let quota = most_specific(&self.quotas, |quota| &quota.scope, path, None);
+        quota.filter(|_| !self.exempts(path)).map(|quota| quota.name.as_str())
+    }
+
     /// Whether the role of a login decides which quota applies to the request.
     pub(crate) fn needs_role(&self, request: &Request) -> bool {
         let path = request.path.as_str();

@@ -8,13 +8,22 @@ use std::{
 use super::fair_queue::FairQueue;
 use crate::logical::ApiError;
 
-/// Maximum number of threads for this work. Checking a password takes 19 MiB of memory.
-const MAX_THREADS: usize = 8;
+/// A kind of CPU-heavy work. Each has its own queue, so that no kind waits for another.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CpuQueue {
+    /// Hashing a password. It takes 19 MiB of memory.
+    Passwords,
+    /// Using a key: RSA, or a large batch.
+    KeyOperations,
+    /// Generating or restoring a key, which can take seconds.
+    KeyGeneration,
+}
 
-/// Half of the processors are left to other requests and to replication.
-static QUEUE: LazyLock<Arc<FairQueue>> = LazyLock::new(|| {
+/// The queues, in the order of [`CpuQueue`]. None of them occupies all processors.
+static QUEUES: LazyLock<[Arc<FairQueue>; 3]> = LazyLock::new(|| {
     let processors = available_parallelism().map_or(1, usize::from);
-    FairQueue::new((processors / 2).clamp(1, MAX_THREADS))
+    [(processors / 2).min(8), processors * 3 / 4, processors / 4]
+        .map(|threads| FairQueue::new(threads.max(1)))
 });
 
 /// Runs CPU-heavy work on a separate thread. Client addresses take turns (round-robin).
@@ -22,10 +31,11 @@ static QUEUE: LazyLock<Arc<FairQueue>> = LazyLock::new(|| {
 /// # Errors
 /// [`ApiError::Busy`] if too much work waits.
 pub async fn run<T: Send + 'static>(
+    queue: CpuQueue,
     client: &str,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, ApiError> {
-    let permit = QUEUE.acquire(client).await?;
+    let permit = QUEUES[queue as usize].acquire(client).await?;
     let result = tokio::task::spawn_blocking(move || {
         let result = work();
         drop(permit);

@@ -15,6 +15,7 @@ mod transaction;
 
 pub use self::{
     blocking::blocking_if,
+    cpu_work::CpuQueue,
     mount_moves::MountMove,
     mounts::{
         DEFAULT_LEASE_TTL_S, DISABLED_RETENTION_MS, LeaseLimits, MOUNTS_PATH, MountCache, MountEntry,

@@ -4,10 +4,10 @@
 //!
 //! 1. The first run of the request authenticates, authorizes and audits it. Then the engine reads
 //!    its configuration and returns a [`Preparation`] instead of a response.
-//! 2. The leader awaits the preparation, without locks and for at most [`TIMEOUT`].
+//! 2. The node awaits the preparation, without locks and for at most [`TIMEOUT`].
 //! 3. The second run gets the result with [`Transaction::prepared`]. It depends on the records that
 //!    the preparation was based on. If one of them has changed, the request is prepared again,
-//!    this time with locks on these records.
+//!    on the leader and with locks on these records.
 //!
 //! [`Transaction::prepared`]: super::Transaction::prepared
 
@@ -16,7 +16,7 @@ use std::{any::Any, future::Future, time::Duration};
 use keystead_storage::{RecordKey, Version};
 use tokio::time::timeout;
 
-use super::cpu_work;
+use super::cpu_work::{self, CpuQueue};
 use crate::logical::ApiError;
 
 /// Maximum duration of a preparation, shorter than the timeout of a forwarded request.
@@ -52,11 +52,12 @@ impl Preparation {
     /// Requests CPU-heavy `work` that is done on a separate thread before the transaction.
     /// Client addresses take turns.
     pub fn on_cpu<T: Send + Sync + 'static>(
+        queue: CpuQueue,
         client: &str,
         work: impl FnOnce() -> Result<T, ApiError> + Send + 'static,
     ) -> Self {
         let client = client.to_owned();
-        Self::new(async move { cpu_work::run(&client, work).await? })
+        Self::new(async move { cpu_work::run(queue, &client, work).await? })
     }
 
     /// Returns the keys of the records that the work is based on.

@@ -28,7 +28,7 @@ use crate::{
         record::record,
     },
     secret::SecretString,
-    state::Preparation,
+    state::{CpuQueue, Preparation},
     token::TokenRecord,
 };
 
@@ -154,7 +154,7 @@ fn check_password(
     let user = view.get::<User>(&["user", username(request)?])?;
     let password = fields.password.filter(|password| !password.is_empty());
     let password = password.ok_or_else(|| ApiError::invalid("missing password"))?;
-    Ok(Preparation::on_cpu(&request.original.client_address, move || {
+    Ok(Preparation::on_cpu(CpuQueue::Passwords, &request.original.client_address, move || {
         password::matches(password.expose(), user.as_ref().map(|user| user.hash.expose()))
     }))
 }
@@ -195,9 +195,11 @@ fn hash_password(
             return Err(ApiError::invalid("only one of password and password_hash can be given"));
         }
         (Some(password), None) => {
-            return Ok(Preparation::on_cpu(&request.original.client_address, move || {
-                password::hash(password.expose()).map(Some)
-            }));
+            return Ok(Preparation::on_cpu(
+                CpuQueue::Passwords,
+                &request.original.client_address,
+                move || password::hash(password.expose()).map(Some),
+            ));
         }
         (None, Some(hash)) if !password::is_hash(hash.expose()) => {
             return Err(ApiError::invalid(

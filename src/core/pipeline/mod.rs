@@ -7,6 +7,7 @@
 //! Reading order: [`mod@route`] and [`routes`] (the table of endpoints), this file, [`authorization`].
 //! Then `forward`, `leader` and `record_locks`, for requests that run on the leader.
 
+mod aliases;
 mod authorization;
 pub(crate) mod body_limit;
 pub(crate) mod canonical;
@@ -136,6 +137,9 @@ impl Core {
             } else {
                 Err(ApiError::Sealed)
             };
+        }
+        if route.is_engine_route() && self.may_have_alias(&request) {
+            self.resolve_aliases(&mut request, context).await?;
         }
         self.add_node_name(&mut request, route);
         self.check_listener_token(&request, context, route).await?;
@@ -320,7 +324,7 @@ impl Core {
     ) -> Result<T, ApiError> {
         let mut deadline = tokio::time::Instant::now() + self.settings.election_wait;
         let mut reruns = 0;
-        let mut permit = None;
+        let (mut permit, mut prepared) = (None, None);
         loop {
             let (_, replica) = self.open()?;
             let barrier = match context.stale {
@@ -343,6 +347,7 @@ impl Core {
             let (unsealed, _) = self.open()?;
             let mut txn = Transaction::begin_at(&unsealed.barrier, &*replica, barrier.cluster_time_ms);
             txn.set_listing_permit(permit.as_ref());
+            txn.set_prepared(prepared.clone())?;
             let result = blocking_if(request.operation == Operation::List, || work(&unsealed, &mut txn));
             if txn.needs_listing_permit() {
                 permit = Some(ListingPermit::wait(&request.client_address).await?);
@@ -352,10 +357,21 @@ impl Core {
             if result.is_err() {
                 txn.discard_writes();
             }
-            if txn.write_count() > 0 || txn.take_preparation().is_some() {
+            let preparation = txn.take_preparation();
+            // If a write has made slow work obsolete, the leader repeats the work with locks.
+            if txn.write_count() > 0 || (preparation.is_some() && prepared.is_some()) {
                 metrics::counter!("keystead_core_reads_rerun_on_leader_total").increment(1);
                 context.may_write.set(true);
                 return Err(ApiError::LeaderOnly);
+            }
+            if let Some(preparation) = preparation {
+                // Slow work must not keep the keys of a sealed node in memory.
+                drop((txn, unsealed, replica, result));
+                // An audit device has recorded the request before any work is done for it.
+                context.audit.wait_written().await?;
+                prepared = Some(Arc::new(preparation.run().await?));
+                deadline = tokio::time::Instant::now() + self.settings.election_wait;
+                continue;
             }
             if !txn.needs_newer_keys() && txn.reads_are_consistent()? && replica.confirm_read(&barrier) {
                 return result;

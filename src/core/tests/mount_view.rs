@@ -69,7 +69,9 @@ impl Engine for TaskEngine {
             ["panic"] => panic!("the test says so"),
             ["slow"] => view.prepare(|_| Ok(Preparation::new(std::future::pending::<Result<(), _>>()))),
             ["prepared"] => {
-                view.prepare(|_| Ok(Preparation::on_cpu("", || Ok(42_u64))))?;
+                view.prepare(|_| {
+                    Ok(Preparation::on_cpu(crate::state::CpuQueue::Passwords, "", || Ok(42_u64)))
+                })?;
                 view.put(task, &Count(view.prepared()?))
             }
             ["hourly"] => view.schedule(view.now_ms() + 3_600_000, task),

@@ -103,6 +103,28 @@ impl Core {
         self.count_request(&limits, request, role.as_deref())
     }
 
+    /// Counts a request again whose path had an alias, if another quota applies to its new path.
+    ///
+    /// # Errors
+    /// [`ApiError::RateLimited`].
+    pub(in crate::core) fn check_rate_limit_of_new_path(
+        &self,
+        request: &Request,
+        old_path: &str,
+    ) -> Result<(), ApiError> {
+        let limits = self.cached_record(&self.rate_limits)?;
+        if limits.is_none_or(|limits| limits.quota_name(old_path) == limits.quota_name(request.path.as_str()))
+        {
+            return Ok(());
+        }
+        match self.check_rate_limit(request) {
+            RateLimitDecision::Limited { allowed: false, reset_s, .. } => {
+                Err(rate_limit_error(request, reset_s))
+            }
+            _ => Ok(()),
+        }
+    }
+
     fn count_request(&self, limits: &RateLimits, request: &Request, role: Option<&str>) -> RateLimitDecision {
         let decision = self.rate_limiter.count(limits, request, role);
         if matches!(decision, RateLimitDecision::Limited { allowed: false, .. }) && limits.audits_refusals() {
