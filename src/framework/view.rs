@@ -137,11 +137,6 @@ impl<'a> MountView<'a> {
         Err(self.txn.prepare(|txn| start(&mut MountView { txn, unsealed, mount, root, owner })))
     }
 
-    /// Whether slow work is done, and nothing that it is based on has changed.
-    pub fn is_prepared(&self) -> bool {
-        self.txn.is_prepared()
-    }
-
     /// Returns the result of the slow work. Fails if there is none of the type `T`.
     pub fn prepared<T: Clone + 'static>(&self) -> Result<T, ApiError> {
         self.txn.prepared()
@@ -152,6 +147,13 @@ impl<'a> MountView<'a> {
     /// It has no effect in a task: a task that fails writes nothing.
     pub fn keep_writes(&mut self) {
         self.txn.keep_writes();
+    }
+
+    /// Counts or logs a change once it is committed. A handler itself may run several times.
+    ///
+    /// `report` is not called if the leader fails before it knows the outcome.
+    pub fn after_commit(&mut self, report: impl FnOnce() + Send + Sync + 'static) {
+        self.txn.after_commit(report);
     }
 
     /// Marks the request or task as a deletion, which is possible while a disk is almost full.

@@ -35,6 +35,8 @@ use crate::{
 
 /// Maximum number of records that one request may write.
 pub const MAX_WRITES: usize = 256;
+
+type Report = Box<dyn FnOnce() + Send + Sync>;
 /// Number of children that a listing reads from storage at a time.
 const LIST_PAGE: usize = 1_000;
 /// Maximum number of names in one listing.
@@ -137,6 +139,8 @@ pub struct Transaction {
     needs_newer_keys: bool,
     /// What [`hold`](Self::hold) keeps alive until the outcome of the log entry is known.
     guards: Vec<Box<dyn Send + Sync>>,
+    /// What [`after_commit`](Self::after_commit) has collected.
+    reports: Vec<Report>,
     listings: Listings,
     /// Slow work that must be done before the request runs again.
     preparation: Option<Preparation>,
@@ -174,6 +178,7 @@ impl Transaction {
             is_deletion: false,
             needs_newer_keys: false,
             guards: Vec::new(),
+            reports: Vec::new(),
             listings: Listings::All,
             preparation: None,
             prepared: None,
@@ -521,6 +526,17 @@ impl Transaction {
     /// The caller drops them when the outcome of the log entry is known.
     pub fn take_guards(&mut self) -> Vec<Box<dyn Send + Sync>> {
         std::mem::take(&mut self.guards)
+    }
+
+    /// Adds a function that counts or logs what the transaction did, once it is committed.
+    pub fn after_commit(&mut self, report: impl FnOnce() + Send + Sync + 'static) {
+        self.reports.push(Box::new(report));
+    }
+
+    /// Removes the functions of [`after_commit`](Self::after_commit), and returns one that calls them.
+    pub fn take_reports(&mut self) -> impl FnOnce() + use<> {
+        let reports = std::mem::take(&mut self.reports);
+        || reports.into_iter().for_each(|report| report())
     }
 
     /// Returns up to `limit` names in a folder, unsorted. The transaction does not depend on them.

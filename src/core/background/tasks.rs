@@ -157,10 +157,14 @@ impl Core {
     async fn commit_task(
         &self,
         replica: &dyn Consensus,
-        txn: Transaction,
+        mut txn: Transaction,
     ) -> Result<Option<Progress>, ApiError> {
+        let report = txn.take_reports();
         match self.propose_locked(replica, into_entry(txn)?).await {
-            Ok(ProposeOutcome::Applied(_) | ProposeOutcome::Duplicate { .. }) => Ok(Some(Progress::More)),
+            Ok(ProposeOutcome::Applied(_) | ProposeOutcome::Duplicate { .. }) => {
+                report();
+                Ok(Some(Progress::More))
+            }
             Ok(ProposeOutcome::Conflict { .. }) => Ok(None),
             Err(error @ (ProposeError::TooLarge { .. } | ProposeError::TooManyOperations { .. })) => {
                 Err(ApiError::TooLarge(error.to_string()))

@@ -195,11 +195,14 @@ async fn commit(
             check_disk_space(request.operation, &txn, replica)?;
         }
         let response = Response { id: request.id, result };
-        let _guards = txn.take_guards();
+        let (_guards, report) = (txn.take_guards(), txn.take_reports());
         let entry = txn.into_entry(request.id, &response)?;
         let outcome = replica.propose(entry).await;
         if let Ok(ProposeOutcome::Applied(version) | ProposeOutcome::Duplicate { version, .. }) = &outcome {
             context.audit.set_log_index(version.index);
+        }
+        if response.result.is_ok() && matches!(outcome, Ok(ProposeOutcome::Applied(_))) {
+            report();
         }
         return leader_outcome(outcome, response, unsealed);
     }
