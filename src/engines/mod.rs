@@ -8,3 +8,4 @@ pub mod cubbyhole;
 pub mod example;
 pub mod kv_v1;
 pub mod kv_v2;
+pub mod tools;
