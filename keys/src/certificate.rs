@@ -1,0 +1,120 @@
+//! Certificate requests (RFC 2986) and certificate chains of a version.
+
+use x509_cert::{
+    Certificate,
+    der::{self, Any, Decode, Encode, asn1::BitString},
+    ext::pkix::BasicConstraints,
+    request::{self, CertReq, CertReqInfo},
+    spki::{AlgorithmIdentifierOwned, SubjectPublicKeyInfoOwned},
+};
+
+use crate::{
+    Error, HashAlgorithm, Key, KeyType, RsaScheme, SignOptions, StoredVersion, Version,
+    encoding::{decode_pem, encode_pem},
+    error::ensure,
+    public_key::{algorithm_identifier, oid},
+    signature::sign_bytes,
+};
+
+/// Returns a certificate request in PEM, for the version that [`Key::version_to_certify`] has named.
+///
+/// It has the subject and the attributes of the request `template_pem`, which can be empty.
+pub fn create_csr(key: &Key, version: &Version, template_pem: &str) -> Result<String, Error> {
+    ensure!(
+        !version.stored().is_public_only(),
+        "could not create the csr: private key not imported for key version selected"
+    );
+    let failed = Error::failed_to::<der::Error>("encode the certificate request");
+    let (subject, attributes) = match template_pem {
+        "" => Default::default(),
+        _ => parse_request(template_pem).map(|info| (info.subject, info.attributes))?,
+    };
+    let public_key =
+        SubjectPublicKeyInfoOwned::from_der(&version.stored().public_key()?.to_der()?).map_err(&failed)?;
+    let info = CertReqInfo { version: request::Version::V1, subject, public_key, attributes };
+    let (algorithm, hash) = signature_algorithm(key.key_type);
+    let options = SignOptions { hash, scheme: RsaScheme::Pkcs1v15, ..Default::default() };
+    let (signature, _) =
+        sign_bytes(key.key_type, version.private_key()?, &info.to_der().map_err(&failed)?, &options)?;
+    let request = CertReq { info, algorithm, signature: BitString::from_bytes(&signature).map_err(&failed)? };
+    Ok(encode_pem("CERTIFICATE REQUEST", &request.to_der().map_err(&failed)?).to_string())
+}
+
+/// Returns the record of a version with a new certificate chain.
+///
+/// The first certificate must have the public key of the version, and the others must be CAs. The
+/// signatures and dates in the chain are not checked.
+pub fn with_certificate_chain(key: &Key, version: &Version, chain_pem: &str) -> Result<StoredVersion, Error> {
+    ensure!(!key.is_derived(), "operation not supported on keys with derivation enabled");
+    let blocks = decode_pem(chain_pem).filter(|blocks| !blocks.is_empty() || chain_pem.trim().is_empty());
+    let blocks = blocks.ok_or_else(|| Error::invalid("could not decode PEM block in certificate chain"))?;
+    let certificates =
+        blocks.iter().filter(|(label, _)| matches!(*label, "CERTIFICATE" | "X509 CERTIFICATE"));
+    let certificate_chain: Vec<_> = certificates.map(|(_, der)| der.to_vec()).collect();
+    ensure!(
+        !certificate_chain.is_empty(),
+        "provided certificate chain did not contain any valid PEM certificate"
+    );
+    let stored = StoredVersion { certificate_chain, ..version.stored().clone() };
+    check_chain(&stored)
+        .map_err(|error| Error::Invalid(format!("failed to persist certificate chain: {error}")))?;
+    Ok(stored)
+}
+
+impl Version {
+    /// The certificate chain as PEM blocks, or an empty text.
+    pub fn certificate_chain_pem(&self) -> String {
+        let blocks =
+            self.stored().certificate_chain.iter().map(|der| encode_pem("CERTIFICATE", der).to_string());
+        blocks.collect::<String>().trim_end().to_owned()
+    }
+}
+
+/// Checks that the certificate chain of a version fits its public key.
+pub(crate) fn check_chain(version: &StoredVersion) -> Result<(), Error> {
+    let malformed = |error: der::Error| {
+        Error::Invalid(format!("failed to parse certificate in certificate chain: {error}"))
+    };
+    for (position, der) in version.certificate_chain.iter().enumerate() {
+        let certificate = Certificate::from_der(der).map_err(malformed)?.tbs_certificate;
+        let is_ca =
+            certificate.get::<BasicConstraints>().map_err(malformed)?.map(|(_, constraints)| constraints.ca);
+        if position > 0 {
+            ensure!(
+                is_ca != Some(false),
+                "provided certificate chain contains more than one leaf certificate"
+            );
+            continue;
+        }
+        ensure!(is_ca != Some(true), "certificate in the first position is not a leaf certificate");
+        ensure!(
+            certificate.subject_public_key_info.to_der().map_err(malformed)?
+                == version.public_key()?.to_der()?,
+            "leaf certificate public key does not match the key version selected"
+        );
+    }
+    Ok(())
+}
+
+fn parse_request(pem: &str) -> Result<CertReqInfo, Error> {
+    let blocks = decode_pem(pem).unwrap_or_default();
+    let (_, der) =
+        blocks.first().ok_or_else(|| Error::invalid("could not decode PEM certificate request"))?;
+    let request = CertReq::from_der(der);
+    request
+        .map(|request| request.info)
+        .map_err(|error| Error::Invalid(format!("invalid certificate request: {error}")))
+}
+
+/// The signature algorithm of a request (RFC 4055, RFC 5758), and its hash function.
+fn signature_algorithm(key_type: KeyType) -> (AlgorithmIdentifierOwned, HashAlgorithm) {
+    let (oid, hash) = match key_type {
+        KeyType::EcdsaP256 | KeyType::EcdsaSecp256k1 => (oid("1.2.840.10045.4.3.2"), HashAlgorithm::Sha256),
+        KeyType::EcdsaP384 => (oid("1.2.840.10045.4.3.3"), HashAlgorithm::Sha384),
+        KeyType::EcdsaP521 => (oid("1.2.840.10045.4.3.4"), HashAlgorithm::Sha512),
+        _ if key_type.is_rsa() => (oid("1.2.840.113549.1.1.11"), HashAlgorithm::Sha256),
+        // Ed25519 and ML-DSA have one identifier for keys and signatures, and hash for themselves.
+        _ => (algorithm_identifier(key_type).oid, HashAlgorithm::default()),
+    };
+    (AlgorithmIdentifierOwned { oid, parameters: key_type.is_rsa().then(Any::null) }, hash)
+}
