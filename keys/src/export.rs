@@ -9,7 +9,7 @@ use aws_lc_rs::{
 use base64::Engine;
 
 use crate::{
-    Error, Key, OaepHash, Secret, SecretText, Version,
+    Error, Key, KeyType, OaepHash, Secret, SecretText, StoredVersion, Version,
     encoding::{BASE64, encode_pem, random_secret, zeroes},
     error::ensure,
     key_type::Family,
@@ -102,9 +102,19 @@ pub fn export(key: &Key, version: &Version, kind: ExportKind) -> Result<SecretTe
 pub fn wrap_key(version: &Version, destination: &Version, hash: OaepHash) -> Result<String, Error> {
     ensure!(destination.stored().key_type.is_rsa(), "unsupported key type in use; must be a rsa key");
     ensure!(version.stored().hsm_object_id().is_none(), "a key in an HSM cannot be exported");
-    let material = version.stored().expose()?;
+    wrap(version.stored().expose()?, destination.stored().public_key()?, hash)
+}
+
+/// Wraps key material for the endpoint `import` of a server, which has given its wrapping key.
+pub fn wrap_for_import(material: &[u8], wrapping_key_pem: &str) -> Result<String, Error> {
+    ensure!(!material.is_empty(), "the key material is empty");
+    let wrapping_key = StoredVersion::import_public_key(KeyType::Rsa4096, wrapping_key_pem, 0)?;
+    wrap(material, wrapping_key.public_key()?, OaepHash::Sha256)
+}
+
+fn wrap(material: &[u8], destination: PublicKey<'_>, hash: OaepHash) -> Result<String, Error> {
     let ephemeral_key = random_secret(EPHEMERAL_KEY_BYTES);
-    let mut wrapped = rsa::encrypt_oaep(destination.stored().public_key()?, hash, &ephemeral_key)?;
+    let mut wrapped = rsa::encrypt_oaep(destination, hash, &ephemeral_key)?;
     let mut buffer = zeroes(material.len() + 15);
     let padded =
         AesKek::new(&AES_256, &ephemeral_key).and_then(|kek| kek.wrap_with_padding(material, &mut buffer));

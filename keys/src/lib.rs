@@ -53,7 +53,7 @@ pub use self::{
     encoding::{Secret, SecretText, decode_base64, format_id, parse_id, random_id},
     encryption::{CipherOptions, Encrypted, decrypt, encrypt},
     error::Error,
-    export::{ExportKind, export, public_key, unwrap_key, wrap_key},
+    export::{ExportKind, export, public_key, unwrap_key, wrap_for_import, wrap_key},
     hash::{HashAlgorithm, hmac, verify_hmac},
     kes::KesCipher,
     key::{ConfigUpdate, Event, Kdf, Key, KeyOptions, MetadataUpdate, State, Usage, check_name},
