@@ -133,6 +133,24 @@ impl StoredVersion {
         Ok(Self { hmac_key: hmac_key.map(KeyBytes::copy_of), from_kes: true, ..version })
     }
 
+    /// Whether two versions have the same key and the same HMAC key. It takes constant time.
+    pub fn has_same_material(&self, other: &Self) -> bool {
+        let equal = |a: &KeyBytes, b: &KeyBytes| {
+            aws_lc_rs::constant_time::verify_slices_are_equal(&a.0, &b.0).is_ok()
+        };
+        let same_key = match (&self.material, &other.material) {
+            // A private key has several encodings.
+            _ if self.public_key.is_some() => self.public_key == other.public_key,
+            (Material::Local(a), Material::Local(b)) => equal(a, b),
+            _ => false,
+        };
+        let same_hmac_key = match (&self.hmac_key, &other.hmac_key) {
+            (Some(a), Some(b)) => equal(a, b),
+            (a, b) => a.is_none() && b.is_none(),
+        };
+        self.key_type == other.key_type && same_key && same_hmac_key
+    }
+
     /// Returns a version whose key is in an HSM. The public key is a `SubjectPublicKeyInfo`.
     pub fn in_hsm(
         key_type: KeyType,

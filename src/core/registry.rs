@@ -3,14 +3,14 @@
 use super::sys::mount_settings;
 use crate::{
     auth,
-    engines::{cubbyhole::Cubbyhole, kv_v1::KvV1, kv_v2::KvV2},
+    engines::{cubbyhole::Cubbyhole, kv_v1::KvV1, kv_v2::KvV2, transit::Transit},
     framework::{Access, AuthMethod, Engine, EngineRoute, help, route},
     logical::{ApiError, Operation, record::upgrade_needed},
     state::{MountEntry, MountTable},
 };
 
 /// All secrets engines.
-pub const ENGINES: &[&dyn Engine] = &[&Cubbyhole, &KvV1, &KvV2];
+pub const ENGINES: &[&dyn Engine] = &[&Cubbyhole, &KvV1, &KvV2, &Transit];
 
 /// Engines that unit tests can enable. They are not in the plugin catalog.
 const TEST_ENGINES: &[&dyn Engine] = &[
@@ -30,7 +30,7 @@ pub const AUTH_METHODS: &[&dyn AuthMethod] =
 const BUILT_IN: [&str; 4] = ["cubbyhole", "identity", "system", "token"];
 
 /// Vault's other secrets engines. An error message names them.
-const MISSING_ENGINES: &str = "ad alicloud aws azure consul database gcp gcpkms keymgmt kmip kubernetes ldap mongodbatlas nomad openldap pki rabbitmq ssh terraform totp transform transit";
+const MISSING_ENGINES: &str = "ad alicloud aws azure consul database gcp gcpkms keymgmt kmip kubernetes ldap mongodbatlas nomad openldap pki rabbitmq ssh terraform totp transform";
 
 /// Vault's other auth methods. An error message names them.
 const MISSING_METHODS: &str =
@@ -204,7 +204,7 @@ mod tests {
     #[test]
     fn error_names_types_that_only_vault_has() {
         let engine = |name| engine_by_type(name).err().map(|error| error.to_string()).unwrap();
-        assert_eq!(engine("transit"), "\"transit\" is not supported yet");
+        assert_eq!(engine("pki"), "\"pki\" is not supported yet");
         assert_eq!(engine("system"), "mount type of \"system\" is not mountable");
         assert_eq!(engine("nosuch"), "plugin not found in the catalog: nosuch");
         let method = auth_method_by_type("kubernetes").err().map(|error| error.to_string());

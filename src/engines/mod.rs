@@ -9,3 +9,4 @@ pub mod example;
 pub mod kv_v1;
 pub mod kv_v2;
 pub mod tools;
+pub mod transit;

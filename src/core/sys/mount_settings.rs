@@ -388,7 +388,7 @@ mod tests {
         }
         for body in [
             "{}",
-            r#"{"type":"transit"}"#,
+            r#"{"type":"pki"}"#,
             r#"{"type":"kv","options":{"version":"3"}}"#,
             r#"{"type":"generic","options":{"version":"1"}}"#,
         ] {

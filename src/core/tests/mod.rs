@@ -10,6 +10,7 @@ mod page;
 mod restriction;
 mod sys;
 pub mod token;
+mod transit;
 
 use std::{sync::Arc, time::Duration};
 
@@ -124,8 +125,8 @@ async fn mounts_respond_as_in_vault() {
         Err(ApiError::invalid("path is already in use at secret/"))
     );
     assert_eq!(
-        node.write("sys/mounts/t", r#"{"type":"transit"}"#).await,
-        Err(ApiError::invalid("\"transit\" is not supported yet"))
+        node.write("sys/mounts/t", r#"{"type":"pki"}"#).await,
+        Err(ApiError::invalid("\"pki\" is not supported yet"))
     );
     assert_eq!(node.call(Operation::Delete, "sys/mounts/nosuch", "{}").await, Ok(ResponseBody::NoContent));
     let one = node.data("sys/internal/ui/mounts/secret/app/db").await;

@@ -133,7 +133,7 @@ fn mount_id(node: &TestNode, path: &str) -> MountId {
 }
 
 /// Moves the clock forward and does all background work.
-async fn pass(node: &TestNode, seconds: u64) {
+pub async fn pass(node: &TestNode, seconds: u64) {
     node.replica.shared.advance(Duration::from_secs(seconds));
     let deadline = Instant::now() + Duration::from_secs(20);
     while node.core.background_step().await == Ok(Progress::More) {

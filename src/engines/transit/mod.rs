@@ -1,0 +1,159 @@
+//! The secrets engine `transit`: it encrypts and signs with keys that never leave the vault.
+//!
+//! The crate [`keystead_keys`] has the rules and the algorithms. This module parses requests, stores
+//! keys, and decides where the work runs. `docs/keys.md` describes the engine for its users.
+//!
+//! Reading order: the routes in this file, [`store`], [`batch`], then [`encrypt`].
+
+mod backup;
+mod batch;
+mod certificates;
+mod config;
+mod encrypt;
+mod import;
+mod keys;
+mod life_cycle;
+mod sign;
+mod store;
+
+use std::sync::LazyLock;
+
+use keystead_keys::{Error, SLOW_STACK_BYTES};
+
+use super::tools;
+use crate::{
+    framework::{Access, Description, Engine, EngineRequest, EngineRoute, MountView, reads, route, writes},
+    logical::{
+        ApiError, HandlerResult, KeyErrorCode,
+        Operation::{Delete, List, Read, Update},
+    },
+    secret::wiping_stack,
+    state::{CpuQueue, Preparation},
+};
+
+/// The secrets engine `transit`.
+pub struct Transit;
+
+static DESCRIPTION: LazyLock<Description> = LazyLock::new(|| Description {
+    name: "transit",
+    type_name: "transit",
+    feature_level: 4,
+    help: "Encrypts, decrypts, signs and verifies data with keys that stay in the vault. It stores no data.",
+    routes: routes_of_a_key()
+        .into_iter()
+        .map(|route| route.aliases(store::own_name))
+        .chain(other_routes())
+        .collect(),
+});
+
+/// The routes that name a key by its name, an alias or its id.
+fn routes_of_a_key() -> Vec<EngineRoute> {
+    let read = |path, handler| route(path, &[Read], Access::Token, handler);
+    let post = |path, handler| route(path, &[Update], Access::Token, handler);
+    let delete = |path, handler| route(path, &[Delete], Access::Token, handler);
+    vec![
+        post("encrypt/{name}", reads(encrypt::encrypt)).exists(encrypt::key_exists),
+        post("decrypt/{name}", reads(encrypt::decrypt)),
+        post("rewrap/{name}", reads(encrypt::rewrap)),
+        post("datakey/{plaintext}/{name}", reads(encrypt::data_key)),
+        post("sign/{name}", reads(sign::sign)),
+        post("sign/{name}/{urlalgorithm}", reads(sign::sign)),
+        post("verify/{name}", reads(sign::verify)),
+        post("verify/{name}/{urlalgorithm}", reads(sign::verify)),
+        post("hmac/{name}", reads(sign::hmac)),
+        post("hmac/{name}/{urlalgorithm}", reads(sign::hmac)),
+        read("keys/{name}", reads(keys::read)),
+        post("keys/{name}", writes(keys::create)),
+        delete("keys/{name}", writes(keys::delete)),
+        post("keys/{name}/config", writes(keys::configure)),
+        post("keys/{name}/rotate", writes(keys::rotate)),
+        post("keys/{name}/trim", writes(keys::trim)),
+        read("keys/{name}/metadata", reads(life_cycle::read_metadata)),
+        post("keys/{name}/metadata", writes(life_cycle::write_metadata)),
+        post("keys/{name}/enable", writes(life_cycle::enable)),
+        post("keys/{name}/disable", writes(life_cycle::disable)),
+        // A DELETE, so that only a policy that may delete keys can schedule a deletion.
+        delete("keys/{name}/scheduled", writes(life_cycle::schedule_deletion)),
+        post("keys/{name}/cancel-deletion", writes(life_cycle::cancel_deletion)),
+        post("keys/{name}/csr", reads(certificates::create_csr)),
+        post("keys/{name}/set-certificate", writes(certificates::set_chain)),
+        post("keys/{name}/import_version", writes(import::import_version)),
+        read("export/{type}/{name}", reads(backup::export)),
+        read("export/{type}/{name}/{version}", reads(backup::export)),
+        read("byok-export/{destination_name}/{name}", reads(import::export_wrapped)),
+        read("byok-export/{destination_name}/{name}/{version}", reads(import::export_wrapped)),
+        read("backup/{name}", writes(backup::backup)),
+    ]
+}
+
+fn other_routes() -> Vec<EngineRoute> {
+    let read = |path, handler| route(path, &[Read], Access::Token, handler);
+    let post = |path, handler| route(path, &[Update], Access::Token, handler);
+    let random = reads(|request, fields, _| tools::random(path_below(request), fields));
+    vec![
+        route("keys", &[List], Access::Token, reads(keys::list)),
+        route("metadata", &[List], Access::Token, reads(life_cycle::list_metadata)),
+        post("keys/{name}/import", writes(import::import)),
+        read("wrapping_key", writes(import::read_wrapping_key)),
+        post("restore", writes(backup::restore)),
+        post("restore/*", writes(backup::restore)),
+        read("config/keys", reads(config::read_keys)),
+        post("config/keys", writes(config::write_keys)),
+        read("cache-config", reads(config::read_cache)),
+        post("cache-config", writes(config::write_cache)),
+        post("hash", reads(hash)),
+        post("hash/{urlalgorithm}", reads(hash)),
+        post("random", random),
+        post("random/*", random),
+    ]
+}
+
+impl Engine for Transit {
+    fn description(&self) -> &'static Description {
+        &DESCRIPTION
+    }
+
+    fn run_task(&self, task: &[&str], view: &mut MountView) -> Result<(), ApiError> {
+        match *task {
+            [store::ROTATE, name] => keys::rotate_when_due(name, view),
+            [store::DELETE, name] => life_cycle::delete_when_due(name, view),
+            [store::PRUNE, id] => store::prune(id, view),
+            _ => Err(ApiError::invalid("unknown task")),
+        }
+    }
+}
+
+fn hash(request: &EngineRequest<'_>, fields: tools::HashFields, _: &mut MountView) -> HandlerResult {
+    if !request.original.data.contains_key("input") {
+        return Err(ApiError::invalid("input missing"));
+    }
+    tools::hash(path_below(request), fields)
+}
+
+/// Returns the path of a request without its first segment.
+fn path_below<'a>(request: &EngineRequest<'a>) -> &'a str {
+    request.path.split_once('/').map_or("", |(_, below)| below)
+}
+
+/// Describes slow work with key material, which runs on a thread of `queue`.
+fn slow_work<T: Send + Sync + 'static>(
+    queue: CpuQueue,
+    client: &str,
+    work: impl FnOnce() -> Result<T, ApiError> + Send + 'static,
+) -> Preparation {
+    Preparation::on_cpu(queue, client, || wiping_stack::<SLOW_STACK_BYTES, _>(work))
+}
+
+impl From<Error> for ApiError {
+    fn from(error: Error) -> Self {
+        match error {
+            Error::Invalid(text) => Self::Invalid(text),
+            Error::InvalidCiphertext(text) => Self::Key(KeyErrorCode::InvalidCiphertext, text),
+            Error::WrongUsage(text) => Self::Key(KeyErrorCode::WrongUsage, text),
+            Error::Disabled(text) => Self::Key(KeyErrorCode::Disabled, text),
+            Error::PendingDeletion(text) => Self::Key(KeyErrorCode::PendingDeletion, text),
+            Error::Unavailable(text) => Self::Key(KeyErrorCode::Unavailable, text),
+            Error::Internal(cause) => Self::internal("using a transit key", &cause),
+        }
+    }
+}
