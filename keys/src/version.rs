@@ -2,7 +2,6 @@
 
 use std::ops::RangeInclusive;
 
-use aws_lc_rs::constant_time::verify_slices_are_equal;
 use bincode::{
     Decode, Encode,
     de::Decoder,
@@ -192,17 +191,6 @@ impl StoredVersion {
             Material::Local(key) if self.key_type == KeyType::Hmac => key.0.len() as u32,
             _ => 0,
         }
-    }
-
-    /// Whether both versions have the same keys. The comparison of secrets takes constant time.
-    pub fn has_same_material(&self, other: &Self) -> bool {
-        let same = |left: Result<&[u8], Error>, right: Result<&[u8], Error>| {
-            verify_slices_are_equal(left.unwrap_or_default(), right.unwrap_or_default()).is_ok()
-        };
-        (self.key_type, &self.public_key, self.hsm_object_id())
-            == (other.key_type, &other.public_key, other.hsm_object_id())
-            && same(self.expose(), other.expose())
-            && same(self.hmac_key(), other.hmac_key())
     }
 
     pub(crate) fn from_private_key(key_type: KeyType, key: &PrivateKey, now_ms: u64) -> Result<Self, Error> {
