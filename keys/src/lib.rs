@@ -35,6 +35,8 @@ mod encoding;
 mod encryption;
 mod error;
 mod export;
+#[cfg(test)]
+mod fuzz_tests;
 mod hash;
 mod kes;
 mod key;
@@ -64,7 +66,7 @@ pub use self::{
 };
 
 /// Most stack that symmetric encryption, decryption or an HMAC uses.
-pub const STACK_BYTES: usize = if cfg!(debug_assertions) { 96 << 10 } else { 32 << 10 };
+pub const STACK_BYTES: usize = 32 << 10;
 
 /// Most stack that any other call uses.
 pub const SLOW_STACK_BYTES: usize = 256 << 10;

@@ -177,6 +177,11 @@ impl StoredVersion {
         self.from_kes
     }
 
+    /// Whether this version has only a public key, and `new` has its private key.
+    pub fn is_completed_by(&self, new: &Self) -> bool {
+        self.is_public_only() && !new.is_public_only() && self.public_key == new.public_key
+    }
+
     /// The id of the key in its HSM.
     pub fn hsm_object_id(&self) -> Option<&[u8]> {
         match &self.material {

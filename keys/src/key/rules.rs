@@ -31,13 +31,13 @@ impl Key {
 
     /// Returns the version that signs. A request for 0 gets the latest one.
     pub fn version_to_sign(&self, requested: i64) -> Result<u32, Error> {
-        self.check_signer("signing")?;
+        self.check_signer()?;
         self.version_to_produce("signing", requested)
     }
 
     /// Returns the version that verifies `signature`.
     pub fn version_to_verify(&self, signature: &Versioned<'_>) -> Result<u32, Error> {
-        self.check_signer("verification")?;
+        self.check_signer()?;
         ensure!(signature.version() <= self.latest_version, "invalid signature: version is too new");
         ensure!(signature.version() >= self.min_decryption_version, "{TOO_OLD}");
         Ok(signature.version())
@@ -118,12 +118,9 @@ impl Key {
         self.check_use(Usage::EncryptDecrypt)
     }
 
-    fn check_signer(&self, operation: &str) -> Result<(), Error> {
+    fn check_signer(&self) -> Result<(), Error> {
         if !self.key_type.supports_signing() {
-            return Err(Error::WrongUsage(format!(
-                "key type {} does not support {operation}",
-                self.key_type
-            )));
+            return Err(Error::WrongUsage(format!("key type {} does not support signing", self.key_type)));
         }
         self.check_use(Usage::SignVerify)
     }
