@@ -120,6 +120,9 @@ pub fn import_version(
         Some(_) => return Err(ApiError::invalid("version does not exist or cannot be found")),
     };
     let new = material.into_version(old.key_type, request, view)?;
+    // As in Vault, the private key of the latest public key needs no version number.
+    let latest = store::version(&old, old.latest_version, view)?;
+    let target = target.or(latest.stored().is_completed_by(&new).then_some((old.latest_version, latest)));
     let mut key = Key::clone(&old);
     let target = target.as_ref().map(|(number, version)| (*number, version.stored()));
     let imported = key.import_version(new, target, view.now_ms())?;
