@@ -8,10 +8,11 @@
 //! a process that worked before, it is repeated once in a new process.
 //!
 //! Reading order:
-//! `protocol` (messages), `helper_process` (the node's side), `helper` (the other side), `token`
-//! and `keys` (operations on the token), `blob` (the result), `error`, `refused_pin`.
+//! `protocol` (messages), `helper_process` and `connector` (the node's side), `helper` (the other
+//! side), `token` and `keys` (operations on the token), `blob` (the result), `error`, `refused_pin`.
 
 mod blob;
+mod connector;
 mod error;
 mod helper;
 mod helper_process;
@@ -34,8 +35,9 @@ use super::config::SealKind;
 use super::{AutoSeal, SealError, SealReport, SealedKek};
 use crate::config::Pkcs11Config;
 use crate::secret::{Kek, SecretBytes};
+use connector::{ConnectError, Connector};
 use helper_process::{HelperError, HelperProcess};
-use protocol::{Failure, HelperReply, HelperRequest, TokenConfig};
+use protocol::{Failure, HelperReply, HelperRequest};
 use refused_pin::RefusedPin;
 
 /// Maximum number of waiting calls. Further calls fail immediately.
@@ -58,9 +60,7 @@ pub fn current_program() -> PathBuf {
 /// An auto seal whose key is on a PKCS#11 token, such as an HSM.
 pub struct Pkcs11Seal {
     name: String,
-    config: Pkcs11Config,
-    program: PathBuf,
-    refused: RefusedPin,
+    connector: Connector,
     queue: Semaphore,
     state: Mutex<State>,
 }
@@ -85,9 +85,12 @@ impl Pkcs11Seal {
     pub fn new(name: &str, config: Pkcs11Config, data_dir: Option<&Path>, program: PathBuf) -> Self {
         Self {
             name: name.to_owned(),
-            config,
-            program,
-            refused: RefusedPin::new(data_dir, name),
+            connector: Connector {
+                title: format!("seal \"{name}\""),
+                config,
+                program,
+                refused: RefusedPin::new(data_dir, name),
+            },
             queue: Semaphore::new(QUEUE_LEN),
             state: Mutex::default(),
         }
@@ -100,7 +103,7 @@ impl Pkcs11Seal {
     pub async fn facts(&self) -> Result<(HsmTokenFacts, HsmKeyFacts), SealError> {
         let key = match self.call(HelperRequest::Facts).await? {
             HelperReply::Facts(key) => key,
-            _ => return Err(self.unexpected_reply()),
+            _ => return Err(self.connector.unexpected_reply()),
         };
         let token = self.state.lock().await.token.clone().unwrap_or_default();
         Ok((token, key))
@@ -112,11 +115,11 @@ impl Pkcs11Seal {
     /// As the methods of [`AutoSeal`].
     pub async fn generate(&self, rotate: bool) -> Result<(), SealError> {
         let HelperReply::Done = self.call(HelperRequest::Generate { rotate }).await? else {
-            return Err(self.unexpected_reply());
+            return Err(self.connector.unexpected_reply());
         };
         // Another node may have created a key at the same time.
         let (_, key) = self.facts().await?;
-        if key.missing.is_empty() { Ok(()) } else { Err(self.needs_operator(&key.missing)) }
+        if key.missing.is_empty() { Ok(()) } else { Err(self.connector.needs_operator(&key.missing)) }
     }
 
     /// Permits another login attempt after the PKCS#11 token rejected the PIN.
@@ -124,18 +127,19 @@ impl Pkcs11Seal {
     /// # Errors
     /// If the record of the rejected PIN cannot be removed.
     pub fn forget_refused_pin(&self) -> Result<(), SealError> {
-        let kept =
-            |error| self.needs_operator(&format!("cannot remove the record of the refused PIN: {error}"));
-        self.refused.clear().map_err(kept)
+        let kept = |error| {
+            self.connector.needs_operator(&format!("cannot remove the record of the refused PIN: {error}"))
+        };
+        self.connector.refused.clear().map_err(kept)
     }
 
     async fn call(&self, request: HelperRequest) -> Result<HelperReply, SealError> {
         let Ok(_place) = self.queue.try_acquire() else {
-            return Err(self.unavailable("too many calls are waiting for the token"));
+            return Err(self.connector.unavailable("too many calls are waiting for the token"));
         };
         match timeout(self.deadline(), self.call_in_turn(&request)).await {
             Ok(answered) => answered,
-            Err(_) => Err(self.unavailable("the token is still busy with earlier calls")),
+            Err(_) => Err(self.connector.unavailable("the token is still busy with earlier calls")),
         }
     }
 
@@ -148,7 +152,7 @@ impl Pkcs11Seal {
                 None => (self.start(&mut state).await?, true),
             };
             // Until the process is put back, a cancelled call drops it, which kills it.
-            let within = self.config.timeout * if once_only { GENERATE_TIMEOUTS } else { 1 };
+            let within = self.connector.config.timeout * if once_only { GENERATE_TIMEOUTS } else { 1 };
             let failure = match process.exchange(request, within).await {
                 Ok(HelperReply::Failed(failure)) => failure,
                 Ok(reply) => {
@@ -164,7 +168,7 @@ impl Pkcs11Seal {
                 }
                 Err(lost) => {
                     let hung = matches!(lost, HelperError::Timeout);
-                    let fault = self.lost(&mut state, process, lost).await;
+                    let fault = self.lost(&mut state, &self.connector.end_lost(process, lost).await);
                     if is_new || once_only || hung {
                         return Err(fault);
                     }
@@ -173,139 +177,41 @@ impl Pkcs11Seal {
             };
             if let Failure::WrongKey(text) = failure {
                 state.process = Some(process);
-                return Err(SealError::WrongKey(self.with_name(&text)));
+                return Err(SealError::WrongKey(self.connector.with_name(&text)));
             }
             process.end().await;
             if is_new || once_only {
-                return Err(self.fault(failure));
+                return Err(self.connector.fault(failure));
             }
         }
     }
 
-    /// Starts a helper process, opens the token and logs in.
+    /// Starts a helper process that is logged in, unless the backoff forbids it.
     async fn start(&self, state: &mut State) -> Result<HelperProcess, SealError> {
         if let Some(wait) = state.not_before.and_then(|then| then.checked_duration_since(Instant::now())) {
             let text = format!("the module failed {} times; next attempt in {wait:.1?}", state.lost);
-            return Err(self.unavailable(&text));
+            return Err(self.connector.unavailable(&text));
         }
-        let pin = self.config.pin.read().map_err(|text| self.needs_operator(&text))?;
-        let mut process = HelperProcess::start(&self.program, &pin)
-            .map_err(|error| self.unavailable(&format!("cannot start the helper process: {error}")))?;
-        let within = self.config.timeout;
-        let token = match process.exchange(&HelperRequest::Open(TokenConfig::new(&self.config)), within).await
-        {
-            Ok(HelperReply::Opened(token)) => token,
-            Ok(HelperReply::Failed(failure)) => return Err(self.ended(process, failure).await),
-            Ok(_) => return Err(self.unexpected_reply()),
-            Err(lost) => return Err(self.lost(state, process, lost).await),
-        };
-        state.token = Some(token.clone());
-        self.check_before_login(&token)?;
-        let was_refused = self.refused.contains(&token.serial, &pin).map_err(|error| {
-            self.needs_operator(&format!("cannot read the record of refused PINs: {error}"))
-        })?;
-        if was_refused {
-            let text = format!(
-                "token {} refused the PIN of this seal before; to avoid locking the token, it is not tried again; {}",
-                token.serial,
-                self.refused.remedy()
-            );
-            return Err(self.needs_operator(&text));
-        }
-        let login = HelperRequest::Login(SecretBytes::from(pin.expose().as_bytes().to_vec()));
-        match process.exchange(&login, within).await {
-            Ok(HelperReply::Done) => {
-                if let Err(error) = self.refused.clear() {
-                    tracing::warn!(seal = %self.name, %error, "cannot remove the record of a refused PIN");
-                }
+        match self.connector.connect().await {
+            Ok((process, token)) => {
+                state.token = Some(token);
                 Ok(process)
             }
-            Ok(HelperReply::Failed(failure)) => {
-                if matches!(failure, Failure::PinRefused(_))
-                    && let Err(error) = self.refused.record(&token.serial, &pin)
-                {
-                    tracing::error!(seal = %self.name, %error, "cannot record the refused PIN: a restart will try it again");
-                }
-                Err(self.ended(process, failure).await)
-            }
-            Ok(_) => Err(self.unexpected_reply()),
-            Err(lost) => Err(self.lost(state, process, lost).await),
+            Err(ConnectError::Failed(error)) => Err(error),
+            Err(ConnectError::Lost(text)) => Err(self.lost(state, &text)),
         }
     }
 
-    /// Returns an error if a login with a wrong PIN could lock the token.
-    fn check_before_login(&self, token: &HsmTokenFacts) -> Result<(), SealError> {
-        let HsmTokenFacts { label, serial, .. } = token;
-        if token.pin_locked {
-            let text =
-                format!("token \"{label}\" ({serial}) is locked; its security officer must set a new PIN");
-            return Err(self.needs_operator(&text));
-        }
-        if token.pin_final_try {
-            let text = format!(
-                "one more wrong PIN would lock token \"{label}\" ({serial}), so no login is attempted; log in once with \
-                 the right PIN and the vendor's tool"
-            );
-            return Err(self.needs_operator(&text));
-        }
-        if !token.pin_initialized {
-            let text =
-                format!("token \"{label}\" ({serial}) has no user PIN; its security officer must set one");
-            return Err(self.needs_operator(&text));
-        }
-        Ok(())
-    }
-
-    /// Ends a process that did not reply.
+    /// Counts a process that did not reply.
     /// The first restart is immediate, later ones have a backoff.
-    async fn lost(&self, state: &mut State, process: HelperProcess, lost: HelperError) -> SealError {
-        let ended = process.end().await;
+    fn lost(&self, state: &mut State, text: &str) -> SealError {
         state.lost = state.lost.saturating_add(1);
         if state.lost > 1 {
             let factor = 1_u32 << (state.lost - 2).min(10);
             state.not_before = Some(Instant::now() + (FIRST_BACKOFF * factor).min(LONGEST_BACKOFF));
         }
-        let text = match (lost, ended) {
-            (HelperError::Timeout, _) => {
-                format!("the module did not answer within {:?}; its process was killed", self.config.timeout)
-            }
-            (HelperError::Disconnected(_), Some(how)) => format!("the module ended its process: {how}"),
-            (HelperError::Disconnected(error), None) => format!("the helper process was lost: {error}"),
-        };
         tracing::warn!(seal = %self.name, "{text}");
-        self.unavailable(&text)
-    }
-
-    async fn ended(&self, process: HelperProcess, failure: Failure) -> SealError {
-        process.end().await;
-        self.fault(failure)
-    }
-
-    fn fault(&self, failure: Failure) -> SealError {
-        match failure {
-            Failure::Unavailable(text) => self.unavailable(&text),
-            Failure::NeedsOperator(text) => self.needs_operator(&text),
-            Failure::WrongKey(text) => SealError::WrongKey(self.with_name(&text)),
-            Failure::PinRefused(text) => {
-                self.needs_operator(&format!("{text}; the PIN is not tried again: {}", self.refused.remedy()))
-            }
-        }
-    }
-
-    fn unavailable(&self, text: &str) -> SealError {
-        SealError::Unavailable(self.with_name(text))
-    }
-
-    fn needs_operator(&self, text: &str) -> SealError {
-        SealError::NeedsOperator(self.with_name(text))
-    }
-
-    fn unexpected_reply(&self) -> SealError {
-        self.unavailable("the helper process sent an unexpected reply")
-    }
-
-    fn with_name(&self, text: &str) -> String {
-        format!("seal \"{}\": {text}", self.name)
+        self.connector.unavailable(text)
     }
 }
 
@@ -322,7 +228,7 @@ impl AutoSeal for Pkcs11Seal {
     /// It is enough to open the token, to log in, and for the call with one repetition, or to
     /// create a key.
     fn deadline(&self) -> Duration {
-        self.config.timeout * (GENERATE_TIMEOUTS + 3)
+        self.connector.config.timeout * (GENERATE_TIMEOUTS + 3)
     }
 
     fn encrypt<'a>(&'a self, kek: &'a Kek, aad: &'a [u8]) -> BoxFuture<'a, Result<SealedKek, SealError>> {
@@ -331,7 +237,7 @@ impl AutoSeal for Pkcs11Seal {
                 HelperRequest::Encrypt { kek: SecretBytes::from(kek.expose().to_vec()), aad: aad.to_vec() };
             match self.call(request).await? {
                 HelperReply::Sealed { key_id, blob } => Ok(SealedKek { key_id, blob }),
-                _ => Err(self.unexpected_reply()),
+                _ => Err(self.connector.unexpected_reply()),
             }
         })
     }
@@ -343,7 +249,7 @@ impl AutoSeal for Pkcs11Seal {
                 HelperReply::Kek(kek) if kek.len() == Kek::LEN => {
                     Ok(Kek::filled(|own| own.copy_from_slice(&kek)))
                 }
-                _ => Err(self.unexpected_reply()),
+                _ => Err(self.connector.unexpected_reply()),
             }
         })
     }
@@ -354,7 +260,7 @@ impl AutoSeal for Pkcs11Seal {
             match self.call(HelperRequest::Random { len }).await? {
                 HelperReply::Random(bytes) => Ok(Some(bytes)),
                 HelperReply::NoRandom => Ok(None),
-                _ => Err(self.unexpected_reply()),
+                _ => Err(self.connector.unexpected_reply()),
             }
         })
     }
@@ -363,7 +269,7 @@ impl AutoSeal for Pkcs11Seal {
         Box::pin(async move {
             let (token, key) = self.facts().await?;
             if !key.missing.is_empty() {
-                return Err(self.needs_operator(&key.missing));
+                return Err(self.connector.needs_operator(&key.missing));
             }
             let description = format!(
                 "{}, token \"{}\" ({}), key {} by {}",
@@ -374,10 +280,12 @@ impl AutoSeal for Pkcs11Seal {
     }
 
     fn check_files(&self) -> Result<(), SealError> {
-        self.config.pin.read().map(drop).map_err(|text| self.needs_operator(&text))
+        self.connector.config.pin.read().map(drop).map_err(|text| self.connector.needs_operator(&text))
     }
 
     fn prepare(&self) -> BoxFuture<'_, Result<(), SealError>> {
-        Box::pin(async move { if self.config.generate_key { self.generate(false).await } else { Ok(()) } })
+        Box::pin(async move {
+            if self.connector.config.generate_key { self.generate(false).await } else { Ok(()) }
+        })
     }
 }
