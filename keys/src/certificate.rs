@@ -13,7 +13,7 @@ use crate::{
     encoding::{decode_pem, encode_pem},
     error::ensure,
     public_key::{algorithm_identifier, oid},
-    signature::sign_bytes,
+    signature::sign_with_version,
 };
 
 /// Returns a certificate request in PEM, for the version that [`Key::version_to_certify`] has named.
@@ -34,8 +34,7 @@ pub fn create_csr(key: &Key, version: &Version, template_pem: &str) -> Result<St
     let info = CertReqInfo { version: request::Version::V1, subject, public_key, attributes };
     let (algorithm, hash) = signature_algorithm(key.key_type);
     let options = SignOptions { hash, scheme: RsaScheme::Pkcs1v15, ..Default::default() };
-    let (signature, _) =
-        sign_bytes(key.key_type, version.private_key()?, &info.to_der().map_err(&failed)?, &options)?;
+    let (signature, _) = sign_with_version(version, &info.to_der().map_err(&failed)?, &options)?;
     let request = CertReq { info, algorithm, signature: BitString::from_bytes(&signature).map_err(&failed)? };
     Ok(encode_pem("CERTIFICATE REQUEST", &request.to_der().map_err(&failed)?).to_string())
 }

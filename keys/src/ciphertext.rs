@@ -13,6 +13,9 @@
 //!
 //! The cipher key is HKDF-SHA256 of the key and the salt, so GCM's limit of 2^32 messages for one
 //! key does not apply. The tag covers the header, followed by the associated data of the client.
+//!
+//! A key in an HSM is itself the cipher key. The HSM can choose the nonce, so the associated data has
+//! the header without the nonce.
 
 use std::{mem, str::FromStr};
 
@@ -122,6 +125,7 @@ pub(crate) struct EnvelopeHeader {
 
 impl EnvelopeHeader {
     pub(crate) const BYTES: usize = 52;
+    pub(crate) const BYTES_BEFORE_NONCE: usize = 40;
 
     pub(crate) fn random(key_id: [u8; 16], version: u32) -> Self {
         let mut header = Self { key_id, version, salt: [0; 16], nonce: [0; 12] };

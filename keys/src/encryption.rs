@@ -57,11 +57,17 @@ pub fn encrypt(
     );
     let ciphertext = match options.format {
         CiphertextFormat::Envelope => BASE64.encode(seal_envelope(key, number, version, plaintext, options)?),
-        CiphertextFormat::Vault if key.key_type.is_rsa() => {
+        CiphertextFormat::Vault => {
             let padding = options.padding.unwrap_or_default();
-            with_prefix(number, &BASE64, &rsa::encrypt(version.stored().public_key()?, padding, plaintext)?)
+            let body = match version.hsm_key()? {
+                Some(in_hsm) => in_hsm.encrypt(plaintext, options.associated_data, padding)?,
+                None if key.key_type.is_rsa() => {
+                    rsa::encrypt(version.stored().public_key()?, padding, plaintext)?.into()
+                }
+                None => seal(key, version, plaintext, options)?,
+            };
+            with_prefix(number, &BASE64, &body)
         }
-        CiphertextFormat::Vault => with_prefix(number, &BASE64, &seal(key, version, plaintext, options)?),
     };
     let nonce_can_repeat = !options.associated_data.is_empty()
         && matches!(convergence, Some(Convergence::ContextKey | Convergence::Plaintext));
@@ -84,10 +90,14 @@ pub fn decrypt(
         _ => Err(Error::ciphertext(NO_PREFIX)),
     };
     match &ciphertext.layout {
-        Layout::Vault { .. } if key.key_type.is_rsa() => {
-            rsa::decrypt(version.private_key()?, options.padding.unwrap_or_default(), bytes)
+        Layout::Vault { .. } => {
+            let padding = options.padding.unwrap_or_default();
+            match version.hsm_key()? {
+                Some(in_hsm) => in_hsm.decrypt(bytes, options.associated_data, padding),
+                None if key.key_type.is_rsa() => rsa::decrypt(version.private_key()?, padding, bytes),
+                None => open(key, version, bytes, options),
+            }
         }
-        Layout::Vault { .. } => open(key, version, bytes, options),
         Layout::Unversioned => open_kes(),
         // A key that was restored under a second name has another id, so the id can differ.
         Layout::Envelope(header) => match open_envelope(key, version, header, bytes, options) {
@@ -181,8 +191,14 @@ fn seal_envelope(
     options: &CipherOptions<'_>,
 ) -> Result<Secret, Error> {
     let header = EnvelopeHeader::random(key.id, number);
-    let (key_type, cipher_key) = envelope_key(key, version, &header)?;
     let encoded = header.encode();
+    if let Some(in_hsm) = version.hsm_key()?.filter(|_| !key.key_type.is_asymmetric()) {
+        let start = &encoded[..EnvelopeHeader::BYTES_BEFORE_NONCE];
+        let body =
+            in_hsm.encrypt(plaintext, &[start, options.associated_data].concat(), Padding::default())?;
+        return Ok([start, &body].concat().into());
+    }
+    let (key_type, cipher_key) = envelope_key(key, version, &header)?;
     let aad = [&encoded, options.associated_data].concat();
     Cipher { key_type, key: &cipher_key }.seal(&header.nonce, &aad, &encoded, plaintext)
 }
@@ -194,6 +210,10 @@ fn open_envelope(
     envelope: &[u8],
     options: &CipherOptions<'_>,
 ) -> Result<Secret, Error> {
+    if let Some(in_hsm) = version.hsm_key()?.filter(|_| !key.key_type.is_asymmetric()) {
+        let (start, body) = envelope.split_at(EnvelopeHeader::BYTES_BEFORE_NONCE);
+        return in_hsm.decrypt(body, &[start, options.associated_data].concat(), Padding::default());
+    }
     let (key_type, cipher_key) = envelope_key(key, version, header)?;
     let (encoded, sealed) = envelope.split_at(EnvelopeHeader::BYTES);
     Cipher { key_type, key: &cipher_key }.open(

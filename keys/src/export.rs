@@ -81,7 +81,7 @@ pub fn export(key: &Key, version: &Version, kind: ExportKind) -> Result<SecretTe
             );
             SecretText::new(version.certificate_chain_pem())
         }
-        _ if stored.hsm_object_id().is_some() => {
+        _ if stored.hsm_object().is_some() => {
             return Err(Error::invalid("a key in an HSM cannot be exported"));
         }
         ExportKind::HmacKey => {
@@ -101,7 +101,7 @@ pub fn export(key: &Key, version: &Version, kind: ExportKind) -> Result<SecretTe
 /// Wraps a version for the RSA key `destination`, in the format that [`unwrap_key`] reads.
 pub fn wrap_key(version: &Version, destination: &Version, hash: OaepHash) -> Result<String, Error> {
     ensure!(destination.stored().key_type.is_rsa(), "unsupported key type in use; must be a rsa key");
-    ensure!(version.stored().hsm_object_id().is_none(), "a key in an HSM cannot be exported");
+    ensure!(version.stored().hsm_object().is_none(), "a key in an HSM cannot be exported");
     wrap(version.stored().expose()?, destination.stored().public_key()?, hash)
 }
 

@@ -9,7 +9,7 @@ use sha3::{Digest, Keccak256, Sha3_224, Sha3_256, Sha3_384, Sha3_512, digest::co
 use crate::{Error, Version, Versioned, ciphertext::with_prefix, decode_base64, encoding::BASE64};
 
 /// A hash function.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, bincode::Encode, bincode::Decode)]
 pub enum HashAlgorithm {
     /// No hash function: the client has encoded the input of an RSA signature.
     None,

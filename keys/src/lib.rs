@@ -38,6 +38,7 @@ mod export;
 #[cfg(test)]
 mod fuzz_tests;
 mod hash;
+mod hsm;
 mod kes;
 mod key;
 mod key_type;
@@ -57,6 +58,7 @@ pub use self::{
     error::Error,
     export::{ExportKind, export, public_key, unwrap_key, wrap_for_import, wrap_key},
     hash::{HashAlgorithm, hmac, verify_hmac},
+    hsm::{Hsm, HsmCipher, HsmPublicKey, HsmScheme},
     kes::KesCipher,
     key::{ConfigUpdate, Event, Kdf, Key, KeyOptions, MetadataUpdate, State, Usage, check_name},
     key_type::KeyType,

@@ -22,12 +22,15 @@ use aws_lc_rs::{
 };
 
 use crate::{
-    Error, HashAlgorithm, Secret, SignOptions,
+    Error, HashAlgorithm, HsmScheme, Secret, SignOptions,
     encoding::{left_pad, zeroes},
     error::ensure,
     private_key::PrivateKey,
     public_key::PublicKey,
 };
+
+pub(crate) const DECRYPTION_FAILED: &str =
+    "failed to RSA decrypt the ciphertext: crypto/rsa: decryption error";
 
 /// The padding of an RSA ciphertext.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -204,15 +207,9 @@ pub(crate) fn sign(key: &RsaKeyPair, hashed: &[u8], options: &SignOptions<'_>) -
         HashAlgorithm::Sha256 => (0, &digest::SHA256, &signature::RSA_PKCS1_SHA256),
         HashAlgorithm::Sha384 => (1, &digest::SHA384, &signature::RSA_PKCS1_SHA384),
         HashAlgorithm::Sha512 => (2, &digest::SHA512, &signature::RSA_PKCS1_SHA512),
-        _ => {
-            return Err(Error::Invalid(format!(
-                "RSA signing with hash_algorithm={hash} is not supported; use sha2-256, sha2-384 or sha2-512"
-            )));
-        }
+        _ => return Err(unsupported_hash(hash)),
     };
-    let hashed = Digest::import_less_safe(hashed, algorithm).map_err(|_| {
-        Error::Invalid(format!("the prehashed input must have {} bytes for {hash}", hash.size_bytes()))
-    })?;
+    let hashed = Digest::import_less_safe(hashed, algorithm).map_err(|_| wrong_hash_length(hash))?;
     let encoding = match options.scheme {
         RsaScheme::Pkcs1v15 => pkcs1,
         RsaScheme::Pss => {
@@ -224,6 +221,38 @@ pub(crate) fn sign(key: &RsaKeyPair, hashed: &[u8], options: &SignOptions<'_>) -
     let mut signature = vec![0; key.public_modulus_len()];
     key.sign_digest(encoding, &hashed, &mut signature).map_err(Error::failed_to("sign"))?;
     Ok(signature)
+}
+
+/// Returns how an HSM makes the signature of [`sign`], and its input.
+pub(crate) fn hsm_input(
+    key: PublicKey<'_>,
+    hashed: &[u8],
+    options: &SignOptions<'_>,
+) -> Result<(HsmScheme, Vec<u8>), Error> {
+    let (key, hash) = (parse(key)?, options.hash);
+    if !matches!(hash, HashAlgorithm::Sha256 | HashAlgorithm::Sha384 | HashAlgorithm::Sha512) {
+        return Err(unsupported_hash(hash));
+    }
+    if hashed.len() != hash.size_bytes() {
+        return Err(wrong_hash_length(hash));
+    }
+    Ok(match options.scheme {
+        RsaScheme::Pkcs1v15 => (HsmScheme::RsaPkcs1v15, [&digest_info_prefix(hash)?, hashed].concat()),
+        RsaScheme::Pss => {
+            let salt_len = requested_salt_bytes(&key, options)?.unwrap_or(max_salt_bytes(&key, hash)) as u32;
+            (HsmScheme::RsaPss { hash, salt_len }, hashed.to_vec())
+        }
+    })
+}
+
+fn unsupported_hash(hash: HashAlgorithm) -> Error {
+    Error::Invalid(format!(
+        "RSA signing with hash_algorithm={hash} is not supported; use sha2-256, sha2-384 or sha2-512"
+    ))
+}
+
+fn wrong_hash_length(hash: HashAlgorithm) -> Error {
+    Error::Invalid(format!("the prehashed input must have {} bytes for {hash}", hash.size_bytes()))
 }
 
 pub(crate) fn verify(
@@ -262,7 +291,7 @@ fn encrypting_key(key: PublicKey<'_>) -> Result<PublicEncryptingKey, Error> {
         .map_err(|reason| Error::Invalid(format!("the RSA key cannot encrypt: {reason}")))
 }
 
-fn too_long() -> Error {
+pub(crate) fn too_long() -> Error {
     Error::invalid("failed to RSA encrypt the plaintext: crypto/rsa: message too long for RSA key size")
 }
 
@@ -275,9 +304,8 @@ fn decrypt_with(
         return Err(Error::WrongUsage("unsupported key type in use; must be a rsa key".to_owned()));
     };
     let mut plaintext = zeroes(decrypting.key_size_bytes());
-    let length = decrypt(decrypting.clone(), &mut plaintext).ok_or_else(|| {
-        Error::ciphertext("failed to RSA decrypt the ciphertext: crypto/rsa: decryption error")
-    })?;
+    let length =
+        decrypt(decrypting.clone(), &mut plaintext).ok_or_else(|| Error::ciphertext(DECRYPTION_FAILED))?;
     plaintext.truncate(length);
     Ok(plaintext)
 }

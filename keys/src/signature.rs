@@ -99,8 +99,10 @@ pub fn sign(
         "requested version for signing does not contain a private part"
     );
     let derived = derived_key(key, version, options.context)?;
-    let private_key = derived.as_ref().map_or_else(|| version.private_key(), Ok)?;
-    let (bytes, recoverable) = sign_bytes(key.key_type, private_key, input, options)?;
+    let (bytes, recoverable) = match &derived {
+        Some(derived) => sign_bytes(key.key_type, derived, input, options)?,
+        None => sign_with_version(version, input, options)?,
+    };
     let signature = match options.marshaling {
         Marshaling::Asn1 => with_prefix(number, &BASE64, &bytes),
         Marshaling::Jws if key.key_type.family() == Family::Ecdsa => {
@@ -154,7 +156,19 @@ pub(crate) fn derived_key(key: &Key, version: &Version, context: &[u8]) -> Resul
 }
 
 /// Returns a signature as X.509 has it.
-pub(crate) fn sign_bytes(
+pub(crate) fn sign_with_version(
+    version: &Version,
+    input: &[u8],
+    options: &SignOptions<'_>,
+) -> Result<(Vec<u8>, Option<Recoverable>), Error> {
+    let key_type = version.stored().key_type;
+    match version.hsm_key()? {
+        Some(key) => key.sign(&options.message(key_type, input)?, options),
+        None => sign_bytes(key_type, version.private_key()?, input, options),
+    }
+}
+
+fn sign_bytes(
     key_type: KeyType,
     key: &PrivateKey,
     input: &[u8],
@@ -217,7 +231,7 @@ impl SignOptions<'_> {
 ///
 /// ECDSA reads the leftmost bits of a hash as a number (FIPS 186-5, section 6.4.1). So leading
 /// zeroes, and bytes beyond the size of the curve, do not change a signature.
-fn ecdsa_digest(key_type: KeyType, hashed: &[u8]) -> Result<Digest, Error> {
+pub(crate) fn ecdsa_digest(key_type: KeyType, hashed: &[u8]) -> Result<Digest, Error> {
     let algorithm = match key_type {
         KeyType::EcdsaP384 => &digest::SHA384,
         KeyType::EcdsaP521 => &digest::SHA512,
@@ -241,7 +255,7 @@ fn sign_secp256k1(key: &PrivateKey, hashed: &[u8]) -> Result<(Vec<u8>, Option<Re
     Ok((signature.to_der().as_bytes().to_vec(), Some(recoverable)))
 }
 
-fn verify_ecdsa(
+pub(crate) fn verify_ecdsa(
     key: PublicKey<'_>,
     hashed: &[u8],
     signature: Vec<u8>,
@@ -269,7 +283,7 @@ fn der_to_fixed(key_type: KeyType, der: &[u8]) -> Option<Vec<u8>> {
     Some([r?.as_slice(), s?.as_slice()].concat())
 }
 
-fn fixed_to_der(key_type: KeyType, fixed: &[u8]) -> Option<Vec<u8>> {
+pub(crate) fn fixed_to_der(key_type: KeyType, fixed: &[u8]) -> Option<Vec<u8>> {
     let (r, s) = fixed.split_at_checked(key_type.size_bytes()).filter(|(r, s)| r.len() == s.len())?;
     [UintRef::new(r).ok()?, UintRef::new(s).ok()?].to_der().ok()
 }

@@ -1,6 +1,6 @@
 //! One version of a key: its record, and its parsed form.
 
-use std::ops::RangeInclusive;
+use std::{ops::RangeInclusive, sync::Arc};
 
 use bincode::{
     Decode, Encode,
@@ -10,7 +10,7 @@ use bincode::{
 };
 
 use crate::{
-    Error, KesCipher, KeyType, Secret,
+    Error, Hsm, KesCipher, KeyType, Secret,
     encoding::{decode_pem, random_secret},
     error::ensure,
     private_key::PrivateKey,
@@ -49,8 +49,8 @@ pub(crate) enum Material {
     Local(KeyBytes),
     /// The private key was not imported.
     Missing,
-    /// The key is an object in an HSM.
-    Hsm { object_id: Vec<u8> },
+    /// The key is an object in the HSM with this name.
+    Hsm { name: String, object_id: Vec<u8> },
 }
 
 /// Where the nonce comes from if the key is convergent.
@@ -138,6 +138,7 @@ impl StoredVersion {
             aws_lc_rs::constant_time::verify_slices_are_equal(&a.0, &b.0).is_ok()
         };
         let same_key = match (&self.material, &other.material) {
+            (Material::Hsm { .. }, _) | (_, Material::Hsm { .. }) => false,
             // A private key has several encodings.
             _ if self.public_key.is_some() => self.public_key == other.public_key,
             (Material::Local(a), Material::Local(b)) => equal(a, b),
@@ -148,23 +149,6 @@ impl StoredVersion {
             (a, b) => a.is_none() && b.is_none(),
         };
         self.key_type == other.key_type && same_key && same_hmac_key
-    }
-
-    /// Returns a version whose key is in an HSM. The public key is a `SubjectPublicKeyInfo`.
-    pub fn in_hsm(
-        key_type: KeyType,
-        object_id: Vec<u8>,
-        public_key_der: Option<Vec<u8>>,
-        now_ms: u64,
-    ) -> Result<Self, Error> {
-        ensure!(
-            public_key_der.is_some() == key_type.is_asymmetric(),
-            "the object in the HSM is no key of type {key_type}"
-        );
-        let public_key =
-            public_key_der.as_deref().map(|der| PublicKey::from_der(key_type, der)).transpose()?;
-        let public_key = public_key.map(|key| key.bytes.to_vec());
-        Ok(Self { hmac_key: None, ..Self::new(key_type, Material::Hsm { object_id }, public_key, now_ms) })
     }
 
     /// Whether only the public key was imported.
@@ -180,14 +164,6 @@ impl StoredVersion {
     /// Whether this version has only a public key, and `new` has its private key.
     pub fn is_completed_by(&self, new: &Self) -> bool {
         self.is_public_only() && !new.is_public_only() && self.public_key == new.public_key
-    }
-
-    /// The id of the key in its HSM.
-    pub fn hsm_object_id(&self) -> Option<&[u8]> {
-        match &self.material {
-            Material::Hsm { object_id } => Some(object_id),
-            _ => None,
-        }
     }
 
     /// Size of a key of type `hmac` in bytes. It is 0 for other types.
@@ -231,6 +207,9 @@ impl StoredVersion {
         match &self.hmac_key {
             _ if self.key_type == KeyType::Hmac => self.expose(),
             Some(key) => Ok(&key.0),
+            None if self.hsm_object().is_some() => Err(Error::WrongUsage(
+                "a key in an HSM has no HMAC key; create a key of type hmac".to_owned(),
+            )),
             None => Err(Error::WrongUsage("no HMAC key exists for that key version".to_owned())),
         }
     }
@@ -241,14 +220,19 @@ impl StoredVersion {
         key.ok_or_else(|| Error::WrongUsage(format!("keys of type {key_type} have no public key")))
     }
 
-    fn missing_material(&self) -> Error {
+    pub(crate) fn missing_material(&self) -> Error {
         match self.material {
             Material::Hsm { .. } => Error::Unavailable("the key material is in an HSM".to_owned()),
             _ => Error::invalid("the key version does not contain a private part"),
         }
     }
 
-    fn new(key_type: KeyType, material: Material, public_key: Option<Vec<u8>>, now_ms: u64) -> Self {
+    pub(crate) fn new(
+        key_type: KeyType,
+        material: Material,
+        public_key: Option<Vec<u8>>,
+        now_ms: u64,
+    ) -> Self {
         Self {
             id: random_id(),
             key_type,
@@ -277,6 +261,7 @@ fn check_size(key_type: KeyType, size: usize) -> Result<(), Error> {
 pub struct Version {
     stored: StoredVersion,
     private_key: Option<PrivateKey>,
+    pub(crate) hsm: Option<Arc<dyn Hsm>>,
 }
 
 impl Version {
@@ -289,7 +274,7 @@ impl Version {
             ),
             _ => None,
         };
-        Ok(Self { stored, private_key })
+        Ok(Self { stored, private_key, hsm: None })
     }
 
     /// The record.

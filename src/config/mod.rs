@@ -44,6 +44,7 @@ pub use listener::{
     ListenerTls, ProxyProtocol, StatusHeaders, TcpListenerConfig, TlsVersion, UnixListenerConfig,
     XForwardedFor,
 };
+pub use seal::key_hsm::KeyHsmConfig;
 pub use seal::key_service::{AwsCredentials, AwsKmsConfig, TransitConfig};
 pub use seal::secret_source::SecretSource;
 pub use seal::{
@@ -115,6 +116,7 @@ fn sections_with(key: &str) -> Vec<&'static str> {
         ("telemetry of listener \"tcp\"", listener::TELEMETRY_KEYS),
         ("telemetry", telemetry::KEYS),
         ("seal \"pkcs11\"", seal::PKCS11_KEYS),
+        ("key_hsm \"pkcs11\"", seal::key_hsm::KEYS),
         ("seal \"awskms\"", seal::key_service::AWS_KMS_KEYS),
         ("seal \"transit\"", seal::key_service::TRANSIT_KEYS),
     ];

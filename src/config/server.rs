@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::address::{self, ListenAddress};
 use super::error::{ConfigError, ConfigWarning};
 use super::listener::{self, ListenerConfig, TcpListenerConfig};
-use super::seal::{self, SealStanza};
+use super::seal::{self, SealStanza, key_hsm::KeyHsmConfig};
 use super::section::{Entry, KeySupport, Keys, Section, printable};
 use super::service_registration::{self, PodConfig};
 use super::storage::{self, StorageBlock, StorageConfig};
@@ -27,6 +27,8 @@ pub struct ServerConfig {
     pub listeners: Vec<ListenerConfig>,
     /// Seals by priority. An empty list means Shamir key shares.
     pub seals: Vec<SealStanza>,
+    /// HSMs in which clients can create transit keys.
+    pub key_hsms: Vec<KeyHsmConfig>,
     /// URL of this node's API for clients and other nodes, without a slash at the end.
     pub api_addr: Option<String>,
     /// URL of this node's cluster port for other nodes: `https://host:port`.
@@ -246,6 +248,7 @@ impl ServerConfig {
             storage,
             listeners,
             seals: Vec::new(),
+            key_hsms: Vec::new(),
             api_addr: None,
             cluster_addr: None,
             cluster_name: None,
@@ -308,6 +311,7 @@ pub(super) const KEYS: Keys = &[
     ("listener", Supported),
     ("seal", Supported),
     ("hsm", Supported),
+    ("key_hsm", Supported),
     ("telemetry", Supported),
     ("api_addr", Supported),
     ("cluster_addr", Supported),
@@ -350,7 +354,7 @@ pub(super) const KEYS: Keys = &[
     ("user_lockout", Supported),
     ("service_registration", Supported),
     ("entropy", NotNeeded("random data of the seals are always used for new keys")),
-    ("kms_library", NotYet),
+    ("kms_library", NotNeeded("a \"key_hsm\" block names the HSM for transit keys")),
     ("administrative_namespace_path", NotYet),
     ("experiments", NotNeeded("there are no experiments")),
     ("enable_post_unseal_trace", NotYet),
@@ -402,6 +406,7 @@ fn read_entries(
 
     let mut config = ServerConfig::new(block.storage, listeners);
     config.seals = seals;
+    config.key_hsms = seal::key_hsm::read(&section, env, warnings)?;
     config.api_addr = section.parsed_text("api_addr", address::api_url)?.or(block.api_addr);
     let cluster_addr = match is_raft {
         true => section.parsed_text("cluster_addr", address::cluster_url)?,

@@ -49,8 +49,8 @@ pub(super) fn read(paths: &[PathBuf]) -> Result<Vec<File>, ConfigError> {
 
 /// Merges the entries of all configuration files. Later files take precedence.
 ///
-/// The `listener` and `user_lockout` blocks of all files are combined. Any other key replaces that
-/// of an earlier file, including all its blocks.
+/// The `listener`, `key_hsm` and `user_lockout` blocks of all files are combined. Any other key
+/// replaces that of an earlier file, including all its blocks.
 pub(super) fn merge<'t>(files: &'t [File], warnings: &mut Vec<ConfigWarning>) -> Vec<Entry<'t>> {
     let mut merged: Vec<Entry<'t>> = Vec::new();
     for file in files {
@@ -65,7 +65,7 @@ pub(super) fn merge<'t>(files: &'t [File], warnings: &mut Vec<ConfigWarning>) ->
             let text = format!("this {} is replaced by the one in {}", old.key, file.path.display());
             warnings.push(old.location.warning(old.key, &text));
         }
-        merged.retain(|old| matches!(old.key, "listener" | "user_lockout") || !replaced(old));
+        merged.retain(|old| matches!(old.key, "listener" | "key_hsm" | "user_lockout") || !replaced(old));
         merged.extend(entries);
     }
     merged

@@ -7,6 +7,7 @@ use keystead_storage::LogEngineName;
 use crate::{
     audit::AllowedDevices,
     config::{UnauthenticatedAccess, UserLockouts},
+    seal::KeyHsms,
     state::DEFAULT_LEASE_TTL_S,
 };
 
@@ -39,6 +40,8 @@ pub struct Settings {
     pub node_id: String,
     /// What audit devices may do on this node.
     pub audit: AllowedDevices,
+    /// The HSMs for transit keys.
+    pub key_hsms: KeyHsms,
     /// Whether this is a temporary node of `operator drill`, which may hold a copy of a real vault.
     pub in_drill: bool,
     /// What key holders may do without a token.
@@ -60,6 +63,7 @@ impl Default for Settings {
             log_engine: LogEngineName::default(),
             node_id: String::new(),
             audit: AllowedDevices::default(),
+            key_hsms: KeyHsms::default(),
             in_drill: false,
             unauthenticated_access: UnauthenticatedAccess::default(),
             sanitized: serde_json::Map::new(),

@@ -6,6 +6,7 @@ use super::EngineRequest;
 use crate::{
     barrier::{MountId, RecordType},
     logical::{ApiError, Page, record::Record},
+    seal::{KeyHsm, KeyHsms},
     secret::SecretBytes,
     state::{
         Cacheable, ListEntry, MountEntry, Preparation, Transaction,
@@ -27,13 +28,27 @@ pub struct MountView<'a> {
     root: MountId,
     /// For the cubbyhole: the name of the folder of the client's token.
     owner: Option<String>,
+    hsms: Option<&'a KeyHsms>,
 }
 
 impl<'a> MountView<'a> {
     /// Creates the view of a mount.
     pub fn new(mount: &'a MountEntry, unsealed: &'a Unsealed, txn: &'a mut Transaction) -> Self {
         let root = mount.kv_upgrade.map_or(mount.id, |upgrade| upgrade.records);
-        Self { txn, unsealed, mount, root, owner: None }
+        Self { txn, unsealed, mount, root, owner: None, hsms: None }
+    }
+
+    /// Lets the engine use the HSMs of this node.
+    #[must_use]
+    pub fn with_hsms(self, hsms: &'a KeyHsms) -> Self {
+        Self { hsms: Some(hsms), ..self }
+    }
+
+    /// Returns the HSM with this name in the configuration of this node.
+    ///
+    /// Its calls are slow work: see [`prepare`](Self::prepare).
+    pub fn hsm(&self, name: &str) -> Option<Arc<KeyHsm>> {
+        self.hsms?.get(name).cloned()
     }
 
     /// Creates the view for a request. In the cubbyhole it has only the records of the client's token.
@@ -132,14 +147,19 @@ impl<'a> MountView<'a> {
         if self.txn.is_prepared() {
             return Ok(());
         }
-        let Self { unsealed, mount, root, .. } = *self;
+        let Self { unsealed, mount, root, hsms, .. } = *self;
         let owner = self.owner.clone();
-        Err(self.txn.prepare(|txn| start(&mut MountView { txn, unsealed, mount, root, owner })))
+        Err(self.txn.prepare(|txn| start(&mut MountView { txn, unsealed, mount, root, owner, hsms })))
     }
 
     /// Returns the result of the slow work. Fails if there is none of the type `T`.
     pub fn prepared<T: Clone + 'static>(&self) -> Result<T, ApiError> {
         self.txn.prepared()
+    }
+
+    /// Like [`prepared`](Self::prepared), but it is no error if there is no result of the type `T`.
+    pub fn try_prepared<T: Clone + 'static>(&self) -> Option<T> {
+        self.txn.try_prepared()
     }
 
     /// Keeps the writes so far: they are committed even if the request fails later.
@@ -164,9 +184,9 @@ impl<'a> MountView<'a> {
     /// For a KV mount that was upgraded to version 2: the view of its version 1 secrets, and the time
     /// of the upgrade in milliseconds.
     pub fn before_kv_upgrade(&mut self) -> Option<(MountView<'_>, u64)> {
-        let Self { unsealed, mount, .. } = *self;
+        let Self { unsealed, mount, hsms, .. } = *self;
         let upgraded_ms = mount.kv_upgrade?.upgraded_ms;
-        Some((MountView { txn: self.txn, unsealed, mount, root: mount.id, owner: None }, upgraded_ms))
+        Some((MountView { txn: self.txn, unsealed, mount, root: mount.id, owner: None, hsms }, upgraded_ms))
     }
 }
 

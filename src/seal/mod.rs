@@ -63,7 +63,10 @@ pub use init::{
 };
 pub use migration::combine_recovery_shares;
 pub use pgp::{EncodedShares, PgpError, PgpKey, parse_keys, parse_share_holder_keys};
-pub use pkcs11::{HELPER_ROLE, HsmKeyFacts, HsmTokenFacts, Pkcs11Seal, current_program, serve_helper};
+pub use pkcs11::{
+    HELPER_ROLE, HsmKeyFacts, HsmTokenFacts, KeyHsm, KeyHsms, Pkcs11Seal, current_program, object_label,
+    serve_helper,
+};
 pub use registry::create_auto_seals;
 pub use rotation::NewRootKey;
 pub use shamir::{CombineError, SharePoint, SplitError, combine, split};

@@ -21,7 +21,7 @@ pub fn document(config: &ServerConfig, api_addr: &str, cluster_addr: &str) -> Ma
         let size = raft.max_entry_size_bytes.map(|bytes| bytes.to_string()).unwrap_or_default();
         storage["raft"] = json!({ "max_entry_size": size });
     }
-    json::into_object(json!({
+    let mut document = json::into_object(json!({
         "api_addr": api_addr,
         "cache_size": config.cache_size.unwrap_or(0),
         "cluster_addr": cluster_addr,
@@ -53,7 +53,12 @@ pub fn document(config: &ServerConfig, api_addr: &str, cluster_addr: &str) -> Ma
         "raw_storage_endpoint": false,
         "seals": seals(config),
         "storage": storage,
-    }))
+    }));
+    if !config.key_hsms.is_empty() {
+        let shown = config.key_hsms.iter().map(|hsm| json!({ "name": hsm.name, "type": "pkcs11" }));
+        document.insert("key_hsms".to_owned(), shown.collect());
+    }
+    document
 }
 
 fn seals(config: &ServerConfig) -> Vec<Value> {

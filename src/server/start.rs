@@ -142,6 +142,9 @@ impl Server {
         let seals = Seals::new(built, disabled.collect());
         let data = std::path::absolute(dir.path())?;
         let in_drill = prepare_drill_node()?;
+        // The copy of a vault must not create or destroy keys in the HSMs of the real one.
+        let key_hsms = if in_drill { &[] } else { config.key_hsms.as_slice() };
+        let key_hsms = seal::KeyHsms::new(key_hsms, Some(dir.path()), &seal::current_program());
         let audit = AllowedDevices {
             directory: Some(config.audit_directory.clone().unwrap_or_else(|| data.join("audit"))),
             forbidden_directory: config.audit_directory.is_none().then_some(data),
@@ -179,6 +182,7 @@ impl Server {
             log_engine,
             node_id: audit_name,
             audit,
+            key_hsms,
             in_drill,
             unauthenticated_access: config.unauthenticated_access,
             sanitized: sanitized_config::document(config, &api_addr, &cluster_addr),

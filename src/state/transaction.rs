@@ -211,8 +211,12 @@ impl Transaction {
     /// # Errors
     /// [`ApiError::Internal`] if there is no result of this type.
     pub fn prepared<T: Clone + 'static>(&self) -> Result<T, ApiError> {
-        let value = self.prepared.as_ref().and_then(|prepared| prepared.value.downcast_ref::<T>());
-        value.cloned().ok_or_else(|| ApiError::internal("preparing a request", &"it has no result"))
+        self.try_prepared().ok_or_else(|| ApiError::internal("preparing a request", &"it has no result"))
+    }
+
+    /// Returns the result of the slow work, if there is one of type `T`.
+    pub fn try_prepared<T: Clone + 'static>(&self) -> Option<T> {
+        self.prepared.as_ref()?.value.downcast_ref::<T>().cloned()
     }
 
     /// Requests slow work before the transaction. Returns the error with which this run must end.

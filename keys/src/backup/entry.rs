@@ -28,7 +28,7 @@ use crate::{
 };
 
 pub(super) fn encode(key: &Key, stored: &StoredVersion) -> Result<Entry, Error> {
-    ensure!(stored.hsm_object_id().is_none(), "a key in an HSM cannot be backed up");
+    ensure!(stored.hsm_object().is_none(), "a key in an HSM cannot be backed up");
     let chain = &stored.certificate_chain;
     let mut entry = Entry {
         hmac_key: stored.hmac_key().ok().map(Bytes::copy_of),

@@ -369,6 +369,11 @@ impl Key {
             self.hsm.is_none() || !needs_material,
             "a key in an HSM cannot be exportable, backed up, derived or imported"
         );
+        ensure!(
+            self.hsm.is_none() || self.key_type.supports_hsm(),
+            "a key of type {} cannot be in an HSM; use an AES, ECDSA or RSA key",
+            self.key_type
+        );
         Ok(())
     }
 }

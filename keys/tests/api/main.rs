@@ -6,6 +6,7 @@
 
 mod backup;
 mod formats;
+mod hsm;
 #[cfg(target_os = "linux")]
 mod memory;
 mod properties;

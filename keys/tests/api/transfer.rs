@@ -107,18 +107,6 @@ fn imported_version_replaces_no_key_material() {
 }
 
 #[test]
-fn version_in_an_hsm_never_leaves() {
-    let stored = StoredVersion::in_hsm(KeyType::Aes256Gcm96, vec![1], None, 0).unwrap();
-    let mut key = TestKey { versions: vec![stored], ..TestKey::of_type(KeyType::Aes256Gcm96) };
-    assert_refused(key.export(ExportKind::EncryptionKey), "in an HSM");
-    assert_refused(
-        wrap_key(&key.latest(), &TestKey::of_type(KeyType::Rsa2048).latest(), OaepHash::Sha256),
-        "in an HSM",
-    );
-    assert_refused(backup(&mut key.key, &key.versions, 0), "in an HSM");
-}
-
-#[test]
 fn request_equals_that_of_openssl() {
     let key = TestKey::with_version(leaf_version());
     let request =

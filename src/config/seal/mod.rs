@@ -3,6 +3,7 @@
 //! Parameters and variables have the names of Vault and OpenBao. A block and the environment can
 //! complete each other, so both are read together.
 
+pub(super) mod key_hsm;
 pub(super) mod key_service;
 pub(super) mod secret_source;
 #[cfg(test)]
@@ -317,7 +318,7 @@ pub(super) fn read(
 /// A variable is invalid or missing.
 pub fn pkcs11_from_env(env: impl Fn(&str) -> Option<String>) -> Result<Pkcs11Config, ConfigError> {
     let environment = HsmVariables { env: &env };
-    let settings = Settings { section: None, environment: &environment, use_variables: true };
+    let settings = Settings { block: SEAL, section: None, environment: &environment, use_variables: true };
     settings.pkcs11().map_err(|fault| fault.or_else(|message| ConfigError::Incomplete { message }))
 }
 
@@ -395,7 +396,8 @@ impl SealBlock<'_> {
                 SealStanzaKind::File(FileSealConfig { path: PathBuf::from(path) })
             }
             kind => {
-                let settings = Settings { section: Some(&self.section), environment, use_variables };
+                let settings =
+                    Settings { block: SEAL, section: Some(&self.section), environment, use_variables };
                 let read = settings.read(kind);
                 read.map_err(|fault| fault.or_else(|message| self.location.error(message)))?
             }
@@ -449,7 +451,8 @@ impl HsmVariables<'_> {
                 if seal_blocks.iter().any(|stanza| stanza.kind == kind && !stanza.disabled) {
                     return Ok(None);
                 }
-                let settings = Settings { section: None, environment: self, use_variables: true };
+                let settings =
+                    Settings { block: SEAL, section: None, environment: self, use_variables: true };
                 let read = settings.read(&kind);
                 let read = read.map_err(|fault| {
                     fault.or_else(|message| refused(&format!("requires a seal, but {message}")))
@@ -484,8 +487,12 @@ const SUFFIXES: &[(&str, &str)] = &[
     ("timeout", "TIMEOUT"),
 ];
 
+const SEAL: &str = "seal \"pkcs11\"";
+
 /// Reads parameters from the environment and an optional block.
 struct Settings<'s, 't> {
+    /// Name of the PKCS#11 block in messages.
+    block: &'static str,
     section: Option<&'s Section<'t>>,
     environment: &'s HsmVariables<'s>,
     /// Whether the variables apply to this block. `env://` works in any case.
@@ -530,7 +537,7 @@ impl Settings<'_, '_> {
 
     fn pkcs11(&self) -> Result<Pkcs11Config, SettingsFault> {
         let missing =
-            |key: &str, or: &str| SettingsFault::Missing(format!("seal \"pkcs11\" needs \"{key}\"{or}"));
+            |key: &str, or: &str| SettingsFault::Missing(format!("{} needs \"{key}\"{or}", self.block));
         let lib = self.text("lib", &["HSM_LIBRARY", "PKCS11_LIBRARY"])?;
         let lib = lib.ok_or_else(|| missing("lib", ", the path of the token's PKCS#11 module"))?;
         let token_label = self.text("token_label", &[])?;
@@ -576,15 +583,15 @@ impl Settings<'_, '_> {
         };
         if let Some(section) = self.section.filter(both).filter(|_| !from_environment("pin")) {
             let at = section.location("pin_file").expect("the filter checked it");
-            return Err(at.error("seal \"pkcs11\" has both \"pin\" and \"pin_file\"; keep one"));
+            return Err(at.error(format!("{} has both \"pin\" and \"pin_file\"; keep one", self.block)));
         }
         let written = match self.variable("pin") {
             Some((_, text)) => Some(Zeroizing::new(text)),
             None => self.section.map(|section| section.secret("pin")).transpose()?.flatten(),
         };
         if let Some(text) = written.filter(|text| !text.is_empty()) {
-            let what = "\"pin\" of seal \"pkcs11\"";
-            return SecretSource::parse(&text, what, self.environment.env).map(Some);
+            let what = format!("\"pin\" of {}", self.block);
+            return SecretSource::parse(&text, &what, self.environment.env).map(Some);
         }
         if let Some(file) = of_file()? {
             return Ok(Some(file));

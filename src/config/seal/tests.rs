@@ -341,3 +341,29 @@ fn transit_address_token_and_tls_of_the_file_come_first() {
         ("https://b:8200", "transit")
     );
 }
+
+const KEY_HSM: &str = "key_hsm \"pkcs11\" {\n name = \"a\"\n lib = \"/lib.so\"\n token_label = \"t\"\n pin = \"env://PIN\"\n}\n";
+
+#[test]
+fn key_hsm_ignores_the_variables_of_the_seal() {
+    let config = load_under(KEY_HSM, &[("PIN", "1234"), ("VAULT_HSM_PIN", "9999"), ("VAULT_HSM_LIB", "/x")]);
+    let config = config.expect("a valid configuration");
+    let [hsm] = config.key_hsms.as_slice() else { panic!("{:?}", config.key_hsms) };
+    assert_eq!((hsm.name.as_str(), pin(&hsm.pkcs11).as_str(), hsm.max_parallel), ("a", "1234", 4));
+    assert_eq!(hsm.pkcs11.lib.to_str(), Some("/lib.so"));
+    assert!(config.seals.is_empty());
+}
+
+#[test]
+fn invalid_key_hsm_is_refused() {
+    for (text, message) in [
+        (KEY_HSM.repeat(2), "two key_hsm blocks have the name \"a\""),
+        (KEY_HSM.replace("pkcs11", "a"), "unknown type of key_hsm"),
+        (KEY_HSM.replace("name = \"a\"", ""), "key_hsm \"pkcs11\" needs \"name\""),
+        (KEY_HSM.replace("lib = \"/lib.so\"", ""), "key_hsm \"pkcs11\" needs \"lib\""),
+        (KEY_HSM.replace('}', "max_parallel = 0\n}"), "must be from 1 to 32"),
+    ] {
+        let error = load_under(&text, &[("PIN", "1234")]).expect_err(message);
+        assert!(error.contains(message), "{error}");
+    }
+}

@@ -98,7 +98,10 @@ impl Core {
             let engine = registry::engine(mount);
             let engine = engine.ok_or_else(|| ApiError::invalid("this release does not have the engine"))?;
             let name: Vec<&str> = task.name.iter().map(String::as_str).collect();
-            let result = engine.run_task(&name, &mut MountView::new(mount, &unsealed, &mut txn));
+            let result = engine.run_task(
+                &name,
+                &mut MountView::new(mount, &unsealed, &mut txn).with_hsms(&self.settings.key_hsms),
+            );
             if let Some(preparation) = txn.take_preparation() {
                 // Slow work must not keep the keys of a sealed node in memory.
                 drop((txn, unsealed, replica));

@@ -38,7 +38,8 @@ pub(in crate::core) fn run_engine(call: &Call<'_>, _: AnyFields, txn: &mut Trans
     let mut engine_request = EngineRequest::new(request, rest, mount, core.lease_limits(), unsealed);
     engine_request.caller = caller;
     engine_request.lockout = core.settings.user_lockouts.of(&mount.engine);
-    engine.handle(&engine_request, &mut MountView::for_request(&engine_request, txn))
+    let mut view = MountView::for_request(&engine_request, txn).with_hsms(&core.settings.key_hsms);
+    engine.handle(&engine_request, &mut view)
 }
 
 /// Finds the route of the engine that is mounted at a path.

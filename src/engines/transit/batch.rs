@@ -9,7 +9,7 @@ use std::sync::Arc;
 use keystead_keys::{Key, KeyType, SLOW_STACK_BYTES, STACK_BYTES};
 use serde_json::{Map, Value};
 
-use super::{slow_work, store};
+use super::{hsm, slow_work, store};
 use crate::{
     framework::{EngineRequest, MountView},
     logical::{ApiError, HandlerResult, Logical, ResponseBody, json},
@@ -56,6 +56,8 @@ pub struct KeyOperation {
     pub missing_key: &'static str,
     /// Whether the work is a hash, whatever the type of the key.
     pub is_hmac: bool,
+    /// Whether the work needs only the public key.
+    pub is_public: bool,
     /// The status of a batch in which some items have failed, but not all. `None` means 200, also
     /// if all have failed.
     pub partial_failure_status: Option<u16>,
@@ -120,8 +122,12 @@ impl KeyOperation {
         view.prepare(|view| {
             // Read again, so that the result depends on this record.
             let key = store::require(name, self.missing_key, view)?;
+            let in_hsm = self.hsm(&key);
             let work = self.work(&key, items, view, &job)?;
-            Ok(slow_work(CpuQueue::KeyOperations, &request.original.client_address, work))
+            match in_hsm {
+                Some(name) => hsm::work(name, view, move |_| work()),
+                None => Ok(slow_work(CpuQueue::KeyOperations, &request.original.client_address, work)),
+            }
         })?;
         view.prepared()
     }
@@ -208,12 +214,19 @@ impl KeyOperation {
             .increment(items as u64);
     }
 
+    /// Returns the name of the HSM that the work calls, if it calls one.
+    fn hsm<'k>(&self, key: &'k Key) -> Option<&'k str> {
+        key.hsm.as_deref().filter(|_| !self.is_hmac && !self.is_public)
+    }
+
     /// Estimates the duration of the work in microseconds.
     ///
     /// # Errors
     /// [`ApiError::Invalid`] for a batch that would take too long.
     fn cost_us(&self, key: &Key, items: &Items<'_>) -> Result<usize, ApiError> {
         let item_us = match key.key_type {
+            // It is never inline, because the call waits.
+            _ if self.hsm(key).is_some() => 10_000,
             _ if self.is_hmac || !key.key_type.is_asymmetric() => 2,
             KeyType::Rsa4096 => 5_000,
             KeyType::Rsa3072 => 2_000,

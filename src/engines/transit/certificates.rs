@@ -6,7 +6,7 @@ use keystead_keys::{self as algorithms, Key, Version};
 use schemars::JsonSchema;
 use serde::Deserialize;
 
-use super::{slow_work, store};
+use super::{hsm, slow_work, store};
 use crate::{
     framework::{EngineRequest, MountView},
     logical::{ApiError, HandlerResult, ResponseBody, json},
@@ -35,9 +35,12 @@ pub struct ChainFields {
 pub fn create_csr(request: &EngineRequest<'_>, fields: CsrFields, view: &mut MountView) -> HandlerResult {
     view.prepare(|view| {
         let (key, _, version) = signing_version(request, fields.version, view)?;
-        Ok(slow_work(CpuQueue::KeyOperations, &request.original.client_address, move || {
-            Ok(response(&key, "csr", algorithms::create_csr(&key, &version, &fields.csr)?))
-        }))
+        let in_hsm = key.hsm.clone();
+        let sign = move || Ok(response(&key, "csr", algorithms::create_csr(&key, &version, &fields.csr)?));
+        match in_hsm {
+            Some(name) => hsm::work(&name, view, move |_| sign()),
+            None => Ok(slow_work(CpuQueue::KeyOperations, &request.original.client_address, sign)),
+        }
     })?;
     view.prepared()
 }

@@ -10,7 +10,7 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
-use super::{life_cycle::LabelFields, slow_work, store};
+use super::{hsm, life_cycle::LabelFields, slow_work, store};
 use crate::{
     framework::{EngineRequest, MountView, list_response},
     logical::{
@@ -163,8 +163,8 @@ pub fn create_key(
 
 /// Generates the material of a new version.
 fn generate(key: &Key, client: &str, view: &mut MountView) -> Result<StoredVersion, ApiError> {
-    if key.hsm.is_some() {
-        return Err(ApiError::invalid("no HSM with this name is configured"));
+    if let Some(name) = &key.hsm {
+        return hsm::generate(name, key, view);
     }
     let (key_type, key_size, now_ms) = (key.key_type, key.key_size, view.now_ms());
     let generate = move || Ok(StoredVersion::generate(key_type, key_size, now_ms)?);

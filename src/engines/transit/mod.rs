@@ -10,6 +10,7 @@ mod batch;
 mod certificates;
 mod config;
 mod encrypt;
+mod hsm;
 mod import;
 mod keys;
 mod life_cycle;
@@ -22,7 +23,9 @@ use keystead_keys::{Error, SLOW_STACK_BYTES};
 
 use super::tools;
 use crate::{
-    framework::{Access, Description, Engine, EngineRequest, EngineRoute, MountView, reads, route, writes},
+    framework::{
+        Access, Description, Engine, EngineRequest, EngineRoute, MountView, dispatch, reads, route, writes,
+    },
     logical::{
         ApiError, HandlerResult, KeyErrorCode,
         Operation::{Delete, List, Read, Update},
@@ -113,8 +116,15 @@ impl Engine for Transit {
         &DESCRIPTION
     }
 
+    fn handle(&self, request: &EngineRequest<'_>, view: &mut MountView) -> HandlerResult {
+        hsm::destroy_unless_stored(view)?;
+        dispatch(&DESCRIPTION.routes, request, view)
+    }
+
     fn run_task(&self, task: &[&str], view: &mut MountView) -> Result<(), ApiError> {
+        hsm::destroy_unless_stored(view)?;
         match *task {
+            [hsm::DESTROY, name, ref ids @ ..] => hsm::destroy(name, ids, view),
             [store::ROTATE, name] => keys::rotate_when_due(name, view),
             [store::DELETE, name] => life_cycle::delete_when_due(name, view),
             [store::PRUNE, id] => store::prune(id, view),

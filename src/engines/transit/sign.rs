@@ -155,6 +155,7 @@ pub fn verify(
             let operation = KeyOperation {
                 missing_key: "signature verification key not found",
                 is_hmac: false,
+                is_public: true,
                 ..hmac_operation("verify")
             };
             return operation
@@ -224,6 +225,7 @@ fn hmac_operation(name: &'static str) -> KeyOperation {
         name,
         missing_key: "encryption key not found",
         is_hmac: true,
+        is_public: false,
         partial_failure_status: None,
         in_each_result: Some(("valid", false.into())),
     }

@@ -15,8 +15,9 @@ use std::{
 };
 
 use bincode::{Decode, Encode};
-use keystead_keys::{Key, SLOW_STACK_BYTES, State, StoredVersion, Version, format_id};
+use keystead_keys::{Hsm, Key, SLOW_STACK_BYTES, State, StoredVersion, Version, format_id};
 
+use super::hsm;
 use crate::{
     framework::MountView,
     logical::{ApiError, KeyErrorCode, record::record},
@@ -104,7 +105,9 @@ pub fn version(key: &Key, number: u32, view: &mut MountView) -> Result<Arc<Versi
     if let Some(version) = parsed.get() {
         return Ok(Arc::clone(version));
     }
-    let version = wiping_stack::<SLOW_STACK_BYTES, _>(|| Version::parse(stored.clone()).map(Arc::new))?;
+    let hsm = stored.hsm_object().and_then(|(name, _)| view.hsm(name)).map(|hsm| hsm as Arc<dyn Hsm>);
+    let parse = || Version::parse(stored.clone()).map(|version| Arc::new(version.with_hsm(hsm)));
+    let version = wiping_stack::<SLOW_STACK_BYTES, _>(parse)?;
     Ok(Arc::clone(parsed.get_or_init(|| version)))
 }
 
@@ -207,6 +210,8 @@ pub fn prune(id: &str, view: &mut MountView) -> Result<(), ApiError> {
             return view.schedule(view.now_ms(), &[PRUNE, id]);
         }
         changed += 1;
+        let removed = page.0.iter().filter(|(number, _)| !is_kept(number));
+        hsm::destroy_later(removed.map(|(_, version)| version), view)?;
         page.0.retain(|number, _| is_kept(number));
         if page.0.is_empty() { view.delete(&path)? } else { view.put(&path, &page)? }
     }

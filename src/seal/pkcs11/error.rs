@@ -39,6 +39,9 @@ fn from_code(code: RvError, text: String) -> Failure {
         | E::KeyFunctionNotPermitted
         | E::KeyTypeInconsistent
         | E::KeySizeRange
+        | E::CurveNotSupported
+        | E::DomainParamsInvalid
+        | E::DataLenRange
         | E::KeyNotWrappable
         | E::KeyUnextractable
         | E::TemplateIncomplete

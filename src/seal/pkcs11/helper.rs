@@ -96,6 +96,7 @@ fn answer(token: &mut Option<HsmToken>, request: HelperRequest) -> Result<Helper
         }
         HelperRequest::Facts => token.facts().map(HelperReply::Facts),
         HelperRequest::Generate { rotate } => token.generate(rotate).map(|()| HelperReply::Done),
+        HelperRequest::Object(id, call) => token.call_object(&id, &call),
     }
 }
 

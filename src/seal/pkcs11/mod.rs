@@ -10,13 +10,17 @@
 //! Reading order:
 //! `protocol` (messages), `helper_process` and `connector` (the node's side), `helper` (the other
 //! side), `token` and `keys` (operations on the token), `blob` (the result), `error`, `refused_pin`.
+//!
+//! Transit keys in an HSM use the same helper: `key_hsm` is the node's side, `objects` the other.
 
 mod blob;
 mod connector;
 mod error;
 mod helper;
 mod helper_process;
+mod key_hsm;
 mod keys;
+mod objects;
 mod protocol;
 mod refused_pin;
 mod token;
@@ -29,6 +33,8 @@ use tokio::sync::{Mutex, Semaphore};
 use tokio::time::{Instant, timeout};
 
 pub use helper::{HELPER_ROLE, serve as serve_helper};
+pub use key_hsm::{KeyHsm, KeyHsms};
+pub use objects::object_label;
 pub use protocol::{HsmKeyFacts, HsmTokenFacts};
 
 use super::config::SealKind;

@@ -3,12 +3,14 @@
 use std::io::{self, Read, Write};
 use std::path::PathBuf;
 
+use bincode::enc::write::SizeWriter;
+use keystead_keys::{HsmCipher, HsmPublicKey, HsmScheme, KeyType};
 use zeroize::Zeroizing;
 
 use crate::config::{OaepHash, Pkcs11Config, WrapMechanism};
 use crate::secret::SecretBytes;
 
-/// Maximum length of a message in bytes. An encrypted KEK with its AAD and a path is much smaller.
+/// Maximum length of a message in bytes. The largest input for a transit key is half as long.
 pub(super) const MAX_FRAME_LEN: usize = 64 * 1024;
 
 /// The PKCS#11 token and keys to use: a [`Pkcs11Config`] without its PIN.
@@ -76,6 +78,18 @@ pub(super) enum HelperRequest {
     Generate {
         rotate: bool,
     },
+    /// Work with the transit key that has this `CKA_ID`.
+    Object(Vec<u8>, ObjectCall),
+}
+
+/// A call for a transit key on the token. [`keystead_keys::Hsm`] describes each.
+#[derive(bincode::Encode, bincode::Decode)]
+pub(super) enum ObjectCall {
+    Generate(KeyType),
+    Destroy,
+    Encrypt(HsmCipher, SecretBytes),
+    Decrypt(HsmCipher, Vec<u8>),
+    Sign(HsmScheme, Vec<u8>),
 }
 
 /// A reply of the PKCS#11 helper process.
@@ -93,6 +107,14 @@ pub(super) enum HelperReply {
     NoRandom,
     Facts(HsmKeyFacts),
     Failed(Failure),
+    /// The public half of a new transit key.
+    PublicKey(HsmPublicKey),
+    /// A ciphertext, plaintext or signature of a transit key.
+    Output(SecretBytes),
+    /// The transit key works, but it does not decrypt this ciphertext.
+    BadCiphertext,
+    /// The module shows no object of the transit key.
+    NothingToDestroy,
 }
 
 /// Information about a PKCS#11 token that is available without a login.
@@ -153,11 +175,12 @@ fn encoding() -> impl bincode::config::Config {
 
 /// Encodes a message with its length. The buffer is zeroized on drop and never reallocated.
 pub(super) fn encode_message(message: &impl bincode::Encode) -> io::Result<Zeroizing<Vec<u8>>> {
-    let mut bytes = Zeroizing::new(vec![0; MAX_FRAME_LEN]);
+    let mut size = SizeWriter::default();
+    bincode::encode_into_writer(message, &mut size, encoding()).map_err(io::Error::other)?;
+    let mut bytes = Zeroizing::new(vec![0; (4 + size.bytes_written).min(MAX_FRAME_LEN)]);
     let len = bincode::encode_into_slice(message, &mut bytes[4..], encoding()).map_err(io::Error::other)?;
     let prefix = u32::try_from(len).map_err(io::Error::other)?;
     bytes[..4].copy_from_slice(&prefix.to_be_bytes());
-    bytes.truncate(4 + len);
     Ok(bytes)
 }
 
@@ -210,6 +233,7 @@ mod tests {
     fn fuzz_pkcs11_replies() {
         let replies = [
             HelperReply::Done,
+            HelperReply::PublicKey(HsmPublicKey::default()),
             HelperReply::Kek(SecretBytes::from(vec![7; 32])),
             HelperReply::Sealed { key_id: "k".to_owned(), blob: vec![1; 100] },
             HelperReply::Opened(HsmTokenFacts::default()),

@@ -23,7 +23,8 @@ const HEAD: &str = "keystead refused-pin 2";
 
 /// Remembers that a PKCS#11 token rejected a seal's PIN, so that retries do not lock the token.
 pub(super) struct RefusedPin {
-    seal_name: String,
+    /// `None` for the HSM of transit keys.
+    seal_name: Option<String>,
     /// Path of the record. `None` without a data directory.
     /// Then only this process remembers the PIN.
     path: Option<PathBuf>,
@@ -42,7 +43,12 @@ impl RefusedPin {
     /// Refers to the record of a seal in `data_dir`. `None` keeps it only in memory.
     pub(super) fn new(data_dir: Option<&Path>, seal_name: &str) -> Self {
         let path = data_dir.map(|dir| dir.join(format!("refused-pin-{seal_name}")));
-        Self { seal_name: seal_name.to_owned(), path, key: random_array(), marker: Mutex::new(None) }
+        Self { seal_name: Some(seal_name.to_owned()), path, key: random_array(), marker: Mutex::new(None) }
+    }
+
+    /// Like [`new`](Self::new), for a `key_hsm` block. No seal has `@` in its name.
+    pub(super) fn of_key_hsm(data_dir: Option<&Path>, name: &str) -> Self {
+        Self { seal_name: None, ..Self::new(data_dir, &format!("key_hsm@{name}")) }
     }
 
     /// Whether the token may have rejected this PIN before, so that it must not be tried.
@@ -99,14 +105,17 @@ impl RefusedPin {
 
     /// Returns the instructions for the operator to permit another login attempt.
     pub(super) fn remedy(&self) -> String {
-        match &self.path {
-            Some(path) => format!(
-                "correct the PIN and run `keystead hsm status -config=... -seal={} -retry-pin` to try it once, or remove \
-                 {}; restart a node whose configuration contained the wrong PIN",
-                self.seal_name,
+        match (&self.path, &self.seal_name) {
+            (Some(path), None) => format!(
+                "correct the PIN and remove {}; restart a node whose configuration contained the wrong PIN",
                 path.display()
             ),
-            None => "correct the PIN".to_owned(),
+            (Some(path), Some(seal_name)) => format!(
+                "correct the PIN and run `keystead hsm status -config=... -seal={seal_name} -retry-pin` to try it once, or remove \
+                 {}; restart a node whose configuration contained the wrong PIN",
+                path.display()
+            ),
+            (None, _) => "correct the PIN".to_owned(),
         }
     }
 

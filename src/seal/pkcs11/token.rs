@@ -20,8 +20,12 @@ use crate::config::{OaepHash, WrapMechanism};
 use crate::secret::{Kek, SecretBytes, fill_random, random_array};
 
 const HASH_LEN: usize = 32;
-const IV_LEN: usize = 12;
+pub(super) const IV_LEN: usize = 12;
 const TAG_LEN: usize = 16;
+
+/// The remedy for a seal whose token has no usable AES-GCM.
+const WITHOUT_GCM: &str =
+    "set mechanism = \"CKM_AES_KEY_WRAP_PAD\" or \"CKM_RSA_PKCS_OAEP\" and create a key for it";
 
 /// A PKCS#11 token whose module is loaded in this process.
 pub(super) struct HsmToken {
@@ -108,7 +112,7 @@ impl HsmToken {
     }
 
     /// Opens a new session after an error. The login belongs to the token and stays valid.
-    fn renew_session(&mut self) -> Result<(), Failure> {
+    pub(super) fn renew_session(&mut self) -> Result<(), Failure> {
         self.session = Some(self.open_session(self.target.force_rw_session)?);
         Ok(())
     }
@@ -230,7 +234,7 @@ impl HsmToken {
         match key.mechanism {
             WrapMechanism::AesGcm => {
                 let bound = blob.authenticated_data(aad);
-                (blob.iv, blob.ciphertext) = gcm_encrypt(session, key.encrypts, kek, &bound)?;
+                (blob.iv, blob.ciphertext) = gcm_encrypt(session, key.encrypts, kek, &bound, WITHOUT_GCM)?;
             }
             WrapMechanism::AesKeyWrapPad => {
                 let bound = blob.authenticated_data_hash(aad);
@@ -354,7 +358,7 @@ fn select(pkcs11: &Pkcs11, target: &TokenConfig) -> Result<(Slot, TokenInfo), Fa
 }
 
 /// Passes the parameters of AES-GCM to `call`. The token may replace `iv`.
-fn gcm(
+pub(super) fn gcm(
     iv: &mut [u8],
     aad: &[u8],
     call: impl FnOnce(&Mechanism<'_>) -> Result<Vec<u8>, Error>,
@@ -367,12 +371,15 @@ fn gcm(
 /// Encrypts with AES-GCM. Returns the IV and the ciphertext with its tag.
 ///
 /// Some tokens generate the IV: they overwrite the one of this program, or accept only zeros.
-fn gcm_encrypt(
+/// `remedy` ends the message if the IV remains unknown.
+pub(super) fn gcm_encrypt(
     session: &Session,
     key: ObjectHandle,
     text: &[u8],
     aad: &[u8],
+    remedy: &str,
 ) -> Result<(Vec<u8>, Vec<u8>), Failure> {
+    let unknown_iv = |what: &str| Failure::NeedsOperator(format!("the token {what}; {remedy}"));
     let mut iv = [0; IV_LEN];
     fill_random(&mut iv);
     let mut outcome = gcm(&mut iv, aad, |mechanism| session.encrypt(mechanism, key, text));
@@ -391,13 +398,7 @@ fn gcm_encrypt(
     Ok((iv.to_vec(), ciphertext))
 }
 
-fn unknown_iv(what: &str) -> Failure {
-    Failure::NeedsOperator(format!(
-        "the token {what}; set mechanism = \"CKM_AES_KEY_WRAP_PAD\" or \"CKM_RSA_PKCS_OAEP\" and create a key for it"
-    ))
-}
-
-fn oaep_params(hash: OaepHash) -> PkcsOaepParams<'static> {
+pub(super) fn oaep_params(hash: OaepHash) -> PkcsOaepParams<'static> {
     let (hash, mask) = match hash {
         OaepHash::Sha1 => (MechanismType::SHA1, PkcsMgfType::MGF1_SHA1),
         OaepHash::Sha256 => (MechanismType::SHA256, PkcsMgfType::MGF1_SHA256),

@@ -100,6 +100,7 @@ pub async fn run(paths: &[PathBuf], env: impl Fn(&str) -> Option<String>) -> Che
     children.push(ports::check(&config, in_use));
     children.push(certificates::check(&config));
     children.extend(seals::check(&config.seals, directory).await);
+    children.extend(seals::check_key_hsms(&config.key_hsms, directory).await);
     children.push(clock::check(&config).await);
     children.push(limits::check(&config));
     Check::group(NAME, children)

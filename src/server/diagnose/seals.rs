@@ -1,10 +1,12 @@
-//! Checks the auto seals of the configuration.
+//! Checks the auto seals and the HSMs of the configuration.
 
 use std::path::Path;
 
+use keystead_keys::Hsm as _;
+
 use super::Check;
-use crate::config::SealStanza;
-use crate::seal::{self, AutoSeal, SealError};
+use crate::config::{KeyHsmConfig, SealStanza};
+use crate::seal::{self, AutoSeal, KeyHsms, SealError};
 
 /// Tests every auto seal. `None` if there is none.
 /// If a PKCS#11 token rejects its PIN, that is recorded in `data_dir`, so that the PIN is not tried
@@ -16,6 +18,22 @@ pub async fn check(stanzas: &[SealStanza], data_dir: Option<&Path>) -> Option<Ch
         children.push(one(&*seal).await);
     }
     (!children.is_empty()).then(|| Check::group("Check Seals", children))
+}
+
+/// Logs in to every HSM for transit keys. `None` if there is none. `data_dir` is as in [`check`].
+pub async fn check_key_hsms(configs: &[KeyHsmConfig], data_dir: Option<&Path>) -> Option<Check> {
+    let hsms = KeyHsms::new(configs, data_dir.filter(|path| path.is_dir()), &seal::current_program());
+    let mut children = Vec::new();
+    for hsm in hsms.iter() {
+        let name = format!("HSM {}", hsm.name());
+        children.push(match hsm.test_login().await {
+            Ok(token) => {
+                Check::ok(&name, format!("{}, token \"{}\" ({})", token.module, token.label, token.serial))
+            }
+            Err(fault) => failed(&name, &fault),
+        });
+    }
+    (!children.is_empty()).then(|| Check::group("Check Key HSMs", children))
 }
 
 async fn one(seal: &dyn AutoSeal) -> Check {

@@ -1,1 +1,3 @@
 //! Keys that never leave the vault: the transit engine with real clients, faults and hostile input.
+
+mod hsm;

@@ -4,7 +4,7 @@
 mod auto_unseal;
 mod break_glass;
 mod cluster_unseal;
-mod hsm;
+pub mod hsm;
 mod hsm_tokens;
 mod key_services;
 mod pgp;

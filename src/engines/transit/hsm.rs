@@ -1,0 +1,96 @@
+//! Keys in an HSM.
+//!
+//! [`store::version`](super::store::version) connects each such version to its HSM, so operations
+//! have the same code as for other keys. But they block, and must run in the queue of that HSM.
+//!
+//! The HSM is no part of a transaction. So a key is created in it before the commit that stores its
+//! version, and destroyed by a task after the commit that removes its version.
+
+use std::sync::Arc;
+
+use keystead_keys::{Hsm as _, Key, StoredVersion, format_id};
+
+use crate::{
+    framework::MountView,
+    logical::{ApiError, KeyErrorCode},
+    seal::{KeyHsm, object_label},
+    state::Preparation,
+};
+
+/// The task that destroys keys in an HSM. The name of the HSM and the ids of the keys follow.
+pub const DESTROY: &str = "destroy-in-hsm";
+
+/// A version that an HSM has generated for this request or task.
+#[derive(Clone)]
+struct Generated(StoredVersion);
+
+/// Describes work that calls the HSM with this name.
+///
+/// # Errors
+/// [`KeyErrorCode::Unavailable`] if this node does not have the HSM.
+pub fn work<T: Send + Sync + 'static>(
+    name: &str,
+    view: &MountView,
+    work: impl FnOnce(&KeyHsm) -> Result<T, ApiError> + Send + 'static,
+) -> Result<Preparation, ApiError> {
+    let hsm = view.hsm(name).ok_or_else(|| ApiError::Key(KeyErrorCode::Unavailable, not_configured(name)))?;
+    let used = Arc::clone(&hsm);
+    Ok(Preparation::new(async move { hsm.run(move || work(&used)).await? }))
+}
+
+/// Generates the latest version of `key` in its HSM, which has the name `name`.
+pub fn generate(name: &str, key: &Key, view: &mut MountView) -> Result<StoredVersion, ApiError> {
+    if key.latest_version == 1 && view.hsm(name).is_none() {
+        // The client has chosen this name, so the request is at fault.
+        return Err(ApiError::invalid(not_configured(name)));
+    }
+    let (key_type, now_ms) = (key.key_type, view.now_ms());
+    // The work depends on no record. So it is never repeated, which would leave a key in the HSM.
+    view.prepare(|view| {
+        work(name, view, move |hsm| Ok(Generated(StoredVersion::generate_in(hsm, key_type, now_ms)?)))
+    })?;
+    let replaced = || ApiError::Busy("the key was replaced meanwhile; try again".to_owned());
+    let Generated(version) = view.try_prepared().ok_or_else(replaced)?;
+    let object = version.hsm_object().filter(|(hsm, _)| *hsm == name && version.key_type == key_type);
+    let (_, id) = object.ok_or_else(replaced)?;
+    view.cancel(&[DESTROY, name, &hex::encode(id)])?;
+    let (key_id, number, label) = (format_id(&key.id), key.latest_version, object_label(id));
+    view.after_commit(move || tracing::info!(key_id, version = number, label, "a transit key is in an HSM"));
+    Ok(version)
+}
+
+/// Schedules the destruction of the key that an HSM has just generated, if there is one.
+///
+/// It stays scheduled if the request fails, or finds that a concurrent one has created its key.
+/// Otherwise [`generate`] cancels it in the same transaction.
+pub fn destroy_unless_stored(view: &mut MountView) -> Result<(), ApiError> {
+    if let Some(Generated(version)) = view.try_prepared() {
+        destroy_later([&version], view)?;
+        view.keep_writes();
+    }
+    Ok(())
+}
+
+/// Schedules the destruction of some versions of one key, if they are in an HSM.
+pub fn destroy_later<'v>(
+    versions: impl IntoIterator<Item = &'v StoredVersion>,
+    view: &mut MountView,
+) -> Result<(), ApiError> {
+    let objects: Vec<_> = versions.into_iter().filter_map(StoredVersion::hsm_object).collect();
+    let Some(&(name, _)) = objects.first() else { return Ok(()) };
+    let ids: Vec<_> = objects.iter().map(|(_, id)| hex::encode(id)).collect();
+    let task: Vec<_> = [DESTROY, name].into_iter().chain(ids.iter().map(String::as_str)).collect();
+    view.schedule(view.now_ms(), &task)
+}
+
+/// Runs the task [`DESTROY`].
+pub fn destroy(name: &str, ids: &[&str], view: &mut MountView) -> Result<(), ApiError> {
+    view.mark_delete();
+    let ids = ids.iter().map(hex::decode).collect::<Result<Vec<_>, _>>();
+    let ids = ids.map_err(|error| ApiError::internal("destroying keys in an HSM", &error))?;
+    view.prepare(|view| work(name, view, move |hsm| Ok(ids.iter().try_for_each(|id| hsm.destroy(id))?)))
+}
+
+fn not_configured(name: &str) -> String {
+    format!("the configuration of this node has no key_hsm block with the name {name:?}")
+}

@@ -1,0 +1,277 @@
+//! `key_hsm "pkcs11"`: the node's side of an HSM that holds transit keys.
+//!
+//! Each HSM has its own queue and its own helper processes. So a slow or lost HSM delays only the
+//! requests for its keys. A process starts when a request needs it, also after a failure.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use keystead_keys::{Error, Hsm, HsmCipher, HsmPublicKey, HsmScheme, KeyType, Secret};
+use parking_lot::Mutex;
+use tokio::runtime::Handle;
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, timeout};
+
+use super::GENERATE_TIMEOUTS;
+use super::connector::{ConnectError, Connector};
+use super::helper_process::{HelperError, HelperProcess};
+use super::objects::object_label;
+use super::protocol::{Failure, HelperReply, HelperRequest, HsmTokenFacts, ObjectCall};
+use super::refused_pin::RefusedPin;
+use crate::config::KeyHsmConfig;
+use crate::seal::SealError;
+
+/// Maximum number of requests that wait for one HSM. Further ones fail immediately.
+const MAX_WAITING: usize = 512;
+/// Time after a failure in which no new process is started for the same reason.
+const PAUSE: Duration = Duration::from_secs(1);
+
+/// The HSMs for transit keys that this node's configuration names.
+#[derive(Clone, Default)]
+pub struct KeyHsms(BTreeMap<String, Arc<KeyHsm>>);
+
+impl KeyHsms {
+    /// Creates the HSMs of the configuration, without connecting to them.
+    ///
+    /// `data_dir` is where a rejected PIN is recorded.
+    /// `program` is [`current_program`](super::current_program).
+    #[must_use]
+    pub fn new(configs: &[KeyHsmConfig], data_dir: Option<&Path>, program: &Path) -> Self {
+        let create = |config: &KeyHsmConfig| {
+            let hsm = KeyHsm {
+                name: config.name.clone(),
+                connector: Connector {
+                    title: format!("HSM \"{}\"", config.name),
+                    config: config.pkcs11.clone(),
+                    program: program.to_owned(),
+                    refused: RefusedPin::of_key_hsm(data_dir, &config.name),
+                },
+                waiting: Semaphore::new(MAX_WAITING),
+                running: Arc::new(Semaphore::new(config.max_parallel)),
+                idle: Mutex::default(),
+                login: tokio::sync::Mutex::default(),
+                outage: Mutex::default(),
+            };
+            (config.name.clone(), Arc::new(hsm))
+        };
+        Self(configs.iter().map(create).collect())
+    }
+
+    /// Returns the HSM with this name.
+    #[must_use]
+    pub fn get(&self, name: &str) -> Option<&Arc<KeyHsm>> {
+        self.0.get(name)
+    }
+
+    /// Returns all HSMs, sorted by name.
+    pub fn iter(&self) -> impl Iterator<Item = &KeyHsm> {
+        self.0.values().map(Arc::as_ref)
+    }
+}
+
+impl std::fmt::Debug for KeyHsms {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_list().entries(self.0.keys()).finish()
+    }
+}
+
+/// A PKCS#11 token that holds transit keys.
+pub struct KeyHsm {
+    name: String,
+    connector: Connector,
+    waiting: Semaphore,
+    running: Arc<Semaphore>,
+    /// Helper processes that are logged in, and that no request uses.
+    idle: Mutex<Vec<Connection>>,
+    /// Held during a login, so that a wrong PIN is tried only once.
+    login: tokio::sync::Mutex<()>,
+    /// Time and reason of the last failure of the whole HSM. `None` after a successful call.
+    outage: Mutex<Option<(Instant, String)>>,
+}
+
+/// A helper process that is logged in.
+struct Connection {
+    process: HelperProcess,
+    /// Until this time, a failed call is not repeated in a new process, because that did not help.
+    keep_until: Instant,
+}
+
+impl KeyHsm {
+    /// Logs in with a new helper process, and returns information about the token.
+    ///
+    /// # Errors
+    /// Why the token cannot be used.
+    pub async fn test_login(&self) -> Result<HsmTokenFacts, SealError> {
+        let _login = self.login.lock().await;
+        self.log_in().await.map(|(_, token)| token)
+    }
+
+    /// Waits for a turn, and runs `work` on a separate thread. There it can call the methods of [`Hsm`].
+    ///
+    /// # Errors
+    /// [`Error::Unavailable`] if the HSM is busy for too long.
+    ///
+    /// # Cancel safety
+    /// Work that has started runs to its end.
+    pub async fn run<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Error> {
+        let busy = || {
+            self.count("queue", "unavailable");
+            Error::Unavailable(self.connector.with_name("too many requests are waiting; try again"))
+        };
+        let waiting = self.waiting.try_acquire().map_err(|_| busy())?;
+        let turn = timeout(self.connector.config.timeout, Arc::clone(&self.running).acquire_owned()).await;
+        let turn = turn.ok().and_then(Result::ok).ok_or_else(busy)?;
+        drop(waiting);
+        let result = tokio::task::spawn_blocking(move || {
+            let _turn = turn;
+            work()
+        });
+        result.await.map_err(|_| Error::Internal("the work with an HSM key did not finish".to_owned()))
+    }
+
+    fn call(&self, operation: &'static str, id: &[u8], call: ObjectCall) -> Result<HelperReply, Error> {
+        let started = Instant::now();
+        let reply = Handle::current().block_on(self.send(&HelperRequest::Object(id.to_vec(), call)));
+        let result = match &reply {
+            Err(Error::Unavailable(_)) => "unavailable",
+            Err(_) | Ok(HelperReply::BadCiphertext) => "refused",
+            Ok(_) => "ok",
+        };
+        self.count(operation, result);
+        metrics::histogram!("keystead_hsm_call_seconds", "hsm" => self.name.clone())
+            .record(started.elapsed());
+        reply
+    }
+
+    /// Sends a request. If it fails in a process that worked before, it is repeated in a new one.
+    async fn send(&self, request: &HelperRequest) -> Result<HelperReply, Error> {
+        let is_generate = matches!(request, HelperRequest::Object(_, ObjectCall::Generate(_)));
+        let within = self.connector.config.timeout * if is_generate { GENERATE_TIMEOUTS } else { 1 };
+        let mut old = self.idle.lock().pop();
+        loop {
+            let is_new = old.is_none();
+            let mut connection = match old.take() {
+                Some(connection) => connection,
+                None => self.connect().await?,
+            };
+            let result = match connection.process.exchange(request, within).await {
+                // A module that has lost its token shows no objects. A new login proves that it is there.
+                Ok(HelperReply::NothingToDestroy) if !is_new => continue,
+                Ok(HelperReply::Failed(Failure::NeedsOperator(text))) => {
+                    Err(Error::Invalid(self.connector.with_name(&text)))
+                }
+                Ok(HelperReply::Failed(
+                    Failure::Unavailable(text) | Failure::WrongKey(text) | Failure::PinRefused(text),
+                )) => {
+                    if is_new {
+                        tracing::warn!(hsm = self.name, reason = text, "a call to an HSM failed");
+                        connection.keep_until = Instant::now() + PAUSE;
+                    } else if connection.keep_until <= Instant::now() {
+                        continue;
+                    }
+                    Err(Error::Unavailable(self.connector.with_name(&text)))
+                }
+                Ok(reply) => {
+                    if self.outage.lock().take().is_some() {
+                        tracing::info!(hsm = self.name, "an HSM is available again");
+                    }
+                    Ok(reply)
+                }
+                Err(HelperError::Disconnected(_)) if !is_new => continue,
+                Err(lost) => {
+                    let text = self.connector.end_lost(connection.process, lost).await;
+                    return Err(self.begin_outage(self.connector.with_name(&text)));
+                }
+            };
+            self.idle.lock().push(connection);
+            return result;
+        }
+    }
+
+    async fn connect(&self) -> Result<Connection, Error> {
+        let _login = self.login.lock().await;
+        if let Some((_, text)) = self.outage.lock().as_ref().filter(|(at, _)| at.elapsed() < PAUSE) {
+            return Err(Error::Unavailable(text.clone()));
+        }
+        match self.log_in().await {
+            Ok((process, _)) => Ok(Connection { process, keep_until: Instant::now() }),
+            Err(error) => Err(self.begin_outage(error.to_string())),
+        }
+    }
+
+    async fn log_in(&self) -> Result<(HelperProcess, HsmTokenFacts), SealError> {
+        self.connector.connect().await.map_err(|error| match error {
+            ConnectError::Failed(error) => error,
+            ConnectError::Lost(text) => self.connector.unavailable(&text),
+        })
+    }
+
+    /// Ends the idle processes, so that waiting requests fail at once with the same reason.
+    fn begin_outage(&self, text: String) -> Error {
+        self.idle.lock().clear();
+        let before = self.outage.lock().replace((Instant::now(), text.clone()));
+        if before.is_none_or(|(_, before)| before != text) {
+            tracing::warn!(hsm = self.name, reason = text, "an HSM is unavailable, and so are its keys");
+        }
+        Error::Unavailable(text)
+    }
+
+    fn output(&self, reply: HelperReply) -> Result<Secret, Error> {
+        match reply {
+            HelperReply::Output(bytes) => Ok(Secret::new(bytes.to_vec())),
+            _ => Err(self.unexpected_reply()),
+        }
+    }
+
+    fn unexpected_reply(&self) -> Error {
+        Error::Internal(self.connector.unexpected_reply().to_string())
+    }
+
+    fn count(&self, operation: &'static str, result: &'static str) {
+        let hsm = self.name.clone();
+        metrics::counter!("keystead_hsm_calls_total", "hsm" => hsm, "operation" => operation, "result" => result)
+            .increment(1);
+    }
+}
+
+/// These methods block, so only the work of [`KeyHsm::run`] may call them.
+impl Hsm for KeyHsm {
+    fn name(&self) -> &str {
+        &self.name
+    }
+
+    fn generate(&self, id: &[u8], key_type: KeyType) -> Result<HsmPublicKey, Error> {
+        let HelperReply::PublicKey(key) = self.call("generate", id, ObjectCall::Generate(key_type))? else {
+            return Err(self.unexpected_reply());
+        };
+        tracing::info!(hsm = self.name, label = object_label(id), %key_type, "a key was created in an HSM");
+        Ok(key)
+    }
+
+    fn destroy(&self, id: &[u8]) -> Result<(), Error> {
+        if matches!(self.call("destroy", id, ObjectCall::Destroy)?, HelperReply::Done) {
+            tracing::info!(hsm = self.name, label = object_label(id), "a key was destroyed in an HSM");
+        }
+        Ok(())
+    }
+
+    fn encrypt(&self, id: &[u8], cipher: HsmCipher, plaintext: &[u8]) -> Result<Secret, Error> {
+        self.output(self.call("encrypt", id, ObjectCall::Encrypt(cipher, plaintext.to_vec().into()))?)
+    }
+
+    fn decrypt(&self, id: &[u8], cipher: HsmCipher, ciphertext: &[u8]) -> Result<Option<Secret>, Error> {
+        match self.call("decrypt", id, ObjectCall::Decrypt(cipher, ciphertext.to_vec()))? {
+            HelperReply::BadCiphertext => Ok(None),
+            reply => self.output(reply).map(Some),
+        }
+    }
+
+    fn sign(&self, id: &[u8], scheme: HsmScheme, input: &[u8]) -> Result<Vec<u8>, Error> {
+        Ok(self.output(self.call("sign", id, ObjectCall::Sign(scheme, input.to_vec()))?)?.to_vec())
+    }
+}
