@@ -7,6 +7,7 @@ mod audit;
 mod auth;
 pub mod completion;
 mod hsm;
+mod key;
 mod kv;
 mod lease;
 mod logical;
@@ -21,6 +22,7 @@ mod server;
 mod status;
 mod tls;
 mod token;
+mod transit;
 mod unwrap;
 pub mod version;
 mod version_history;
@@ -29,12 +31,13 @@ use super::Command;
 
 /// Returns all commands. A group comes before its subcommands.
 pub fn all() -> impl Iterator<Item = &'static Command> {
-    let families: [&'static [Command]; 21] = [
+    let families: [&'static [Command]; 23] = [
         audit::COMMANDS,
         auth::COMMANDS,
         completion::COMMANDS,
         logical::COMMANDS,
         hsm::COMMANDS,
+        key::COMMANDS,
         kv::COMMANDS,
         lease::COMMANDS,
         login::COMMANDS,
@@ -48,6 +51,7 @@ pub fn all() -> impl Iterator<Item = &'static Command> {
         status::COMMANDS,
         tls::COMMANDS,
         token::COMMANDS,
+        transit::COMMANDS,
         unwrap::COMMANDS,
         version::COMMANDS,
         version_history::COMMANDS,

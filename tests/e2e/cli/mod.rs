@@ -68,12 +68,33 @@ fn break_glass() {
     check_transcript("break_glass", &Fixture::start_with_seal());
 }
 
+/// Runs the examples of the guide in one shell, except those that need an HSM or another server.
+#[test]
+fn commands_of_the_guide_to_keys_work() {
+    let sections = include_str!("../../../docs/keys.md").split("\n## ");
+    let mut script = String::from("set -e\n");
+    for section in sections.filter(|section| !section.contains("-hsm=") && !section.contains("-from=")) {
+        let mut is_document = false;
+        for line in section.lines() {
+            if let Some(command) = line.strip_prefix("$ ").or(is_document.then_some(line)) {
+                let _ = writeln!(script, "{command}");
+                is_document = line.ends_with("<<EOF") || is_document && line != "EOF";
+            }
+        }
+    }
+    let printed = Fixture::start_dev().run(&script);
+    assert!(printed.contains("card 4111") && printed.contains("Verified OK"), "{printed}");
+    assert!(!printed.lines().any(|line| line.starts_with(['!', '?'])), "{printed}");
+}
+
 transcripts! {
     access
     addresses
     enrolment
     formats
+    key
     key_holders
+    key_misuse
     kv
     kv_misuse
     kv_without_versions
@@ -85,4 +106,5 @@ transcripts! {
     members
     operator
     secrets
+    transit
 }
