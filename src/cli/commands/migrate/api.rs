@@ -117,7 +117,12 @@ impl Api {
 
     /// Writes `body` to an API path.
     pub async fn write(&self, path: &str, body: &Value) -> Result<(), RequestError> {
-        self.with_retries("POST", &escape_path(path), Some(body)).await.map(drop)
+        self.post(path, body).await.map(drop)
+    }
+
+    /// Sends `body` to an API path, and returns the fields of the response.
+    pub async fn post(&self, path: &str, body: &Value) -> Result<Map<String, Value>, RequestError> {
+        Ok(self.with_retries("POST", &escape_path(path), Some(body)).await?.unwrap_or_default())
     }
 
     /// Deletes the data at an API path.

@@ -1,6 +1,6 @@
 //! `migrate vault`: copies the data of a HashiCorp Vault or OpenBao server into a Keystead cluster.
 //!
-//! Both servers run, and the source is only read.
+//! Both servers run, and the source is only read, except with `-allow-key-export`.
 //! The command keeps no state: it compares both servers and copies what the target lacks, so an
 //! interrupted run is continued by a second one. A run that has written ends with a second
 //! [`Pass`] over the same items, which only compares. Every write goes through
@@ -8,6 +8,7 @@
 //!
 //! - [`api`] sends requests to one of the two servers.
 //! - [`kv`] copies the secrets of KV version 1 and 2.
+//! - [`transit`] copies keys, and [`round_trip`] proves them.
 //! - [`mounts`] copies secrets engines and auth methods with their settings.
 //! - [`documents`] copies policies, roles and quotas.
 //! - [`uncopied`] reports restrictions of the source that this command does not copy.
@@ -19,7 +20,9 @@ mod documents;
 mod kv;
 mod mounts;
 mod report;
+mod round_trip;
 mod selection;
+mod transit;
 mod uncopied;
 
 use std::cell::{Cell, RefCell};
@@ -61,9 +64,10 @@ pub const COMMANDS: &[Command] = &[
         about: "Copies the data of a running HashiCorp Vault or OpenBao server into this cluster:\n\n    \
                 $ export VAULT_FROM_TOKEN=...\n    \
                 $ {program} migrate vault -from=https://old.example:8200 -from-ca-cert=old-ca.pem\n\n\
-                It copies kv secrets with all versions, policies, AppRole and certificate roles, token roles, quotas, \
-                and the settings of mounts. It never writes to the source. At the end it compares both servers, and \
-                lists each difference and each restriction of the source that it cannot copy.\n\n\
+                It copies kv secrets and transit keys with all versions, policies, AppRole and certificate roles, \
+                token roles, quotas, and the settings of mounts. Only -allow-key-export changes the source. At the \
+                end it compares both servers, and lists each difference and each restriction of the source that it \
+                cannot copy.\n\n\
                 Run the command again to continue after an interruption, or to copy what was added to the source \
                 since. Data that differ in this cluster are kept. To replace them, name them:\n\n    \
                 $ {program} migrate vault -from=https://old.example:8200 -force -path=secret/app\n\n\
@@ -93,7 +97,14 @@ const FLAGS: &[Flag] = &[
         "force",
         Kind::Bool,
         "Replace the items of -path that differ in this cluster, even if they are newer. Versions of a secret \
-         that only this cluster has are discarded only if -path names the secret itself.",
+         that only this cluster has are discarded only if -path names the secret itself. A transit key is never \
+         replaced, only its settings.",
+    ),
+    Flag::new(
+        "allow-key-export",
+        Kind::Bool,
+        "Set exportable and allow_plaintext_backup on the transit keys of the source that have to be copied. This \
+         cannot be undone. The keys in this cluster do not get these settings.",
     ),
 ];
 
@@ -147,6 +158,7 @@ struct Migration<'a, 'u> {
     source: Api,
     target: Api,
     force: bool,
+    allows_key_export: bool,
     selection: Selection,
     pass: Cell<Pass>,
     has_written: Cell<bool>,
@@ -175,6 +187,7 @@ fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
         source: Api(source),
         target: Api(target),
         force,
+        allows_key_export: invocation.flags.bool("allow-key-export"),
         selection,
         pass: Cell::new(if is_dry_run { Pass::DryRun } else { Pass::Copy }),
         has_written: Cell::new(false),

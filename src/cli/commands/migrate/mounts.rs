@@ -29,12 +29,12 @@ struct Mount {
 }
 
 impl Migration<'_, '_> {
-    /// Copies KV mounts with their secrets to the target, and reports the other secrets engines.
+    /// Copies KV and transit mounts with their content, and reports the other secrets engines.
     pub async fn copy_secrets_engines(&self) -> Result<(), RequestError> {
         let mounts_row = self.add_row("secrets engines", "sys/mounts/");
         for mount in self.mounts("sys/mounts", "").await? {
             let (kind, is_version_2) = kind_and_version(&mount.source);
-            if !matches!(kind, "kv" | "generic") {
+            if !matches!(kind, "kv" | "generic" | "transit") {
                 let reason =
                     format!("secrets engines of type {kind} are not copied; keep the old server for them");
                 self.report_mount(&mount, reason);
@@ -43,7 +43,9 @@ impl Migration<'_, '_> {
             if !self.copy_mount(mounts_row, &mount).await? {
                 continue;
             }
-            if is_version_2 {
+            if kind == "transit" {
+                Box::pin(self.copy_transit(&mount.content)).await?;
+            } else if is_version_2 {
                 // A secret can have the name `config`, so the report uses the path of the settings.
                 let config = format!("{}config", mount.content);
                 self.count(mounts_row, &mount.settings, self.copy_document(&mount.settings, &config)).await?;

@@ -1,5 +1,7 @@
 //! `migrate vault` copies the data of HashiCorp's `vault` into a cluster.
 
+mod keys;
+
 use std::{
     path::Path,
     process::Command,
@@ -186,7 +188,7 @@ async fn fill_others(vault: &Vault) {
     let mount = json!({ "type": "kv", "options": { "version": "1" }, "config": { "max_lease_ttl": "90m" } });
     vault.write("sys/mounts/old", mount).await;
     vault.write("old/a b/%41", json!({ "password": "hunter2" })).await;
-    vault.write("sys/mounts/transit", json!({ "type": "transit" })).await;
+    vault.write("sys/mounts/totp", json!({ "type": "totp" })).await;
     vault
         .write(
             "sys/policies/acl/app",
@@ -258,7 +260,7 @@ async fn everything_that_the_api_shows_is_copied() {
     assert_eq!(read(&target, "auth/cert/certs/web").await["token_policies"], json!(["app"]));
     assert!(read(&target, "auth/cert/certs/restricted").await.is_null(), "a role without its restriction");
     for (path, text) in [
-        ("transit/", "secrets engines of type transit are not copied"),
+        ("totp/", "secrets engines of type totp are not copied"),
         ("auth/cert/certs/restricted", "OCSP is not supported"),
         ("auth/userpass/users/ann", "passwords cannot be read"),
         ("auth/approle/role/web/secret-id", "secret IDs cannot be read"),
