@@ -2,9 +2,9 @@
 //!
 //! Unlike a [spelling](super::canonical), an alias is stored, and can change. The node that
 //! receives a request replaces the alias before all else. Policies, quotas, audit entries and the
-//! handler then see only the object's own name.
+//! handler then see only the object's own name. If that node lags, the leader replaces the alias.
 
-use super::RequestContext;
+use super::{RequestContext, Route};
 use crate::{
     core::{Core, registry},
     framework::{EngineRequest, MountView, Names},
@@ -22,7 +22,11 @@ impl Core {
         &self,
         request: &mut Request,
         context: &RequestContext,
+        route: &Route,
     ) -> Result<(), ApiError> {
+        if !route.is_engine_route() || !self.may_have_alias(request) {
+            return Ok(());
+        }
         let (unsealed, replica) = self.open()?;
         let mut txn = Transaction::begin(&unsealed.barrier, &*replica);
         // Most requests have the name of an object that this node knows. They need not wait.
@@ -32,7 +36,11 @@ impl Core {
         drop((txn, unsealed, replica));
         let read = self
             .linearizable_read(request, context, |unsealed, txn| self.resolved_path(request, unsealed, txn));
-        let Names::Replaced(path) = read.await? else { return Ok(()) };
+        let path = match read.await {
+            Ok(Names::Replaced(path)) => path,
+            Ok(Names::Own | Names::Unknown) | Err(ApiError::LeaderOnly) => return Ok(()),
+            Err(error) => return Err(error),
+        };
         let path = RequestPath::from_decoded(path).map_err(|error| ApiError::invalid(error.to_string()))?;
         let alias = std::mem::replace(&mut request.path, path);
         self.check_rate_limit_of_new_path(request, alias.as_str())
@@ -52,7 +60,7 @@ impl Core {
     }
 
     /// Whether the path of a request can have an alias, according to the mounts of this node.
-    pub(super) fn may_have_alias(&self, request: &Request) -> bool {
+    fn may_have_alias(&self, request: &Request) -> bool {
         let Ok(Some(mounts)) = self.cached_record(&self.mounts) else { return false };
         let Some((mount, rest)) = mounts.route(request.path.as_str()) else { return false };
         registry::find_route(mount, rest, request.operation).is_some_and(|route| route.has_aliases())

@@ -129,7 +129,13 @@ impl Core {
                 self.resolve_path(&mut request);
                 let id = request.id;
                 let route = self.route_of(&request);
-                match self.run_as_leader(Arc::new(request), Arc::default(), &route).await {
+                let context = Arc::<RequestContext>::default();
+                let outcome = match self.resolve_aliases(&mut request, &context, &route).await {
+                    Ok(()) => self.run_as_leader(Arc::new(request), context, &route).await,
+                    Err(ApiError::Sealed | ApiError::NoLeader) => LeaderOutcome::NotLeader,
+                    Err(error) => error.into(),
+                };
+                match outcome {
                     LeaderOutcome::Answered(result) => {
                         Response { id, result }.encode(self.feature_level()).map(ForwardReply::Answered)
                     }

@@ -138,9 +138,7 @@ impl Core {
                 Err(ApiError::Sealed)
             };
         }
-        if route.is_engine_route() && self.may_have_alias(&request) {
-            self.resolve_aliases(&mut request, context).await?;
-        }
+        self.resolve_aliases(&mut request, context, route).await?;
         self.add_node_name(&mut request, route);
         self.check_listener_token(&request, context, route).await?;
         match route.action {

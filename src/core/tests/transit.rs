@@ -126,6 +126,14 @@ async fn policies_see_the_name_behind_an_alias() {
 }
 
 #[tokio::test]
+async fn leader_resolves_the_alias_for_a_node_that_lags() {
+    let (leader, _standby) = cluster_with_key(json!({ "aliases": "orders" })).await;
+    let request = root(&leader).request(Operation::Update, "transit/keys/orders/rotate", &json!({}));
+    leader.core.handle_forwarded(request.encode(4).unwrap().to_vec().into(), "n2").await;
+    assert_eq!(leader.data("transit/keys/k").await["latest_version"], 2);
+}
+
+#[tokio::test]
 async fn alias_does_not_bypass_the_quota_of_its_key() {
     let (leader, _standby) = cluster_with_key(json!({ "aliases": "orders" })).await;
     let quota = json!({ "path": "transit/encrypt/k", "rate": 1, "interval": "1h" });
