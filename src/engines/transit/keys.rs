@@ -125,6 +125,7 @@ pub fn create(
     (settings, labels, fields, _): (NewKeyFields, LabelFields, CreateFields, ContextField),
     view: &mut MountView,
 ) -> HandlerResult {
+    let names_kind = settings.r#type.is_some() || settings.derived;
     let hsm = (!fields.hsm.is_empty()).then_some(fields.hsm);
     let options = KeyOptions { key_size: fields.key_size, hsm, ..settings.options(labels)? };
     let Some(key) = store::find(request.param("name"), view)? else {
@@ -146,7 +147,7 @@ pub fn create(
     let warning =
         format!("key {} already existed with another type or derivation, and was not changed", key.name);
     Ok(describe(&key, &[], view)?
-        .with_warnings(Vec::from_iter((kind(&wanted) != kind(&key)).then_some(warning))))
+        .with_warnings(Vec::from_iter((names_kind && kind(&wanted) != kind(&key)).then_some(warning))))
 }
 
 /// Generates and stores the key that the path of a request names.
@@ -244,12 +245,13 @@ pub fn trim(request: &EngineRequest<'_>, fields: TrimFields, view: &mut MountVie
 }
 
 pub fn delete(request: &EngineRequest<'_>, _: NoFields, view: &mut MountView) -> HandlerResult {
-    let failure = format!("error deleting policy {}", request.param("name"));
-    let key =
-        store::require(request.param("name"), &format!("{failure}: could not delete key; not found"), view)?;
-    if !key.deletion_allowed {
-        return Err(ApiError::invalid(format!("{failure}: deletion is not allowed for this key")));
-    }
+    let name = request.param("name");
+    let key = store::require(
+        name,
+        &format!("error deleting policy {name}: could not delete key; not found"),
+        view,
+    )?;
+    key.check_deletion()?;
     destroy(&key, "request", view)?;
     Ok(ResponseBody::NoContent)
 }
