@@ -12,7 +12,7 @@ use keystead_keys::{Error, Hsm, HsmCipher, HsmPublicKey, HsmScheme, KeyType, Sec
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::GENERATE_TIMEOUTS;
 use super::connector::{ConnectError, Connector};
@@ -22,9 +22,12 @@ use super::protocol::{Failure, HelperReply, HelperRequest, HsmTokenFacts, Object
 use super::refused_pin::RefusedPin;
 use crate::config::KeyHsmConfig;
 use crate::seal::SealError;
+use crate::secret::random_array;
 
 /// Maximum number of requests that wait for one HSM. Further ones fail immediately.
 const MAX_WAITING: usize = 512;
+/// Number of times that a failed login is repeated before an outage begins.
+const LOGIN_RETRIES: u32 = 3;
 /// Time after a failure in which no new process is started for the same reason.
 const PAUSE: Duration = Duration::from_secs(1);
 
@@ -204,11 +207,25 @@ impl KeyHsm {
         }
     }
 
+    /// Logs in, with several attempts if the HSM worked so far.
+    ///
+    /// SoftHSM can fail a login, or hide its token, while another process logs in. A refused PIN
+    /// and a hung module get no second attempt.
     async fn log_in(&self) -> Result<(HelperProcess, HsmTokenFacts), SealError> {
-        self.connector.connect().await.map_err(|error| match error {
-            ConnectError::Failed(error) => error,
-            ConnectError::Lost(text) => self.connector.unavailable(&text),
-        })
+        let mut retries = if self.outage.lock().is_none() { LOGIN_RETRIES } else { 0 };
+        loop {
+            match self.connector.connect().await {
+                Ok(connected) => return Ok(connected),
+                Err(ConnectError::Failed(SealError::Unavailable(reason))) if retries > 0 => {
+                    tracing::debug!(hsm = self.name, reason, "a login to an HSM is repeated");
+                }
+                Err(ConnectError::Failed(error)) => return Err(error),
+                Err(ConnectError::Lost(text)) => return Err(self.connector.unavailable(&text)),
+            }
+            retries -= 1;
+            // The pause is random, so that two nodes do not meet again.
+            sleep(Duration::from_millis((random_array::<1>()[0] % 64).into())).await;
+        }
     }
 
     /// Ends the idle processes, so that waiting requests fail at once with the same reason.

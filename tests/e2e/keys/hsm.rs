@@ -329,19 +329,24 @@ async fn lost_hsm_affects_only_its_keys_until_it_returns() {
 }
 
 #[tokio::test]
-async fn wrong_pin_is_tried_only_once() {
+async fn login_is_repeated_unless_the_pin_is_wrong() {
     let Some(fixture) = Fixture::new().map(Fixture::with_fault_injection) else { return };
     let cluster = start(with_hsm(one_node(), &fixture, "10s")).await;
     let node = cluster.at(0);
+    // Other failures of a login are repeated. 5 is CKR_GENERAL_ERROR.
+    fixture.set_faults("C_Login err 5");
+    assert_error(&post(node, "keys/k", json!({ "hsm": "main" })).await, 503, "C_Login");
+    assert_eq!(fixture.logins(), 4);
     fs::write(fixture.path("pin"), "9999").unwrap();
+    fixture.set_faults("");
     let create = || post(node, "keys/k", json!({ "hsm": "main" }));
     for response in join_all((0..16).map(|_| create())).await {
-        assert_error(&response, 503, "refused the PIN");
+        assert_error(&response, 503, "main");
     }
     let remembers =
         || async { create().await.text().contains("refused the PIN before").then_some(()).ok_or("no") };
     wait::until("another attempt to connect", TIMEOUT, remembers).await.unwrap();
-    assert_eq!(fixture.logins(), 1);
+    assert_eq!(fixture.logins(), 5);
     fs::write(fixture.path("pin"), PIN).unwrap();
     wait::until("the corrected PIN to work", TIMEOUT, || async { create().await.ok() }).await.unwrap();
 }
