@@ -58,7 +58,9 @@ pub fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
     };
     let session = invocation.session()?;
     let replaces_state = replaces_state(invocation, &session);
-    let backup = if replaces_state { back_up(invocation, &session, &path)? } else { None };
+    let key_warning = if replaces_state { transit_warning(&session) } else { None };
+    let backup =
+        if replaces_state { back_up(invocation, &session, &path, key_warning.as_deref())? } else { None };
     let root = if shares { Some(root_header(invocation)?) } else { None };
     let response =
         session.upload(target, query, &path, root, upload_progress(std::io::stderr().is_terminal()));
@@ -74,6 +76,9 @@ pub fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
     if let Some(backup) = backup {
         let text = format!("Saved the previous data in {}.", backup.display());
         invocation.ui.error_plain(&text);
+    }
+    if let Some(warning) = key_warning {
+        invocation.ui.warn(&warning);
     }
     if awaits_unseal_keys(invocation, &session) {
         let program = invocation.program.command();
@@ -128,12 +133,32 @@ fn seal_status(invocation: &Invocation<'_, '_>, session: &Session) -> Option<Val
     serde_json::from_slice(&session.preflight("sys/seal-status").ok()?.body).ok()
 }
 
+/// Returns a warning about the keys that a restore removes, or `None` without transit mounts.
+/// A token that may not list the mounts always gets the warning.
+fn transit_warning(session: &Session) -> Option<String> {
+    let response = session.preflight("sys/mounts").ok();
+    let mounts = response.and_then(|response| serde_json::from_slice::<Value>(&response.body).ok());
+    let place = match mounts.as_ref().and_then(|mounts| mounts["data"].as_object()) {
+        Some(mounts) => {
+            let transit = mounts.iter().filter(|(_, mount)| mount["type"] == "transit");
+            transit.map(|(path, _)| path.as_str()).collect::<Vec<_>>().join(", ")
+        }
+        None => "any transit mount".to_owned(),
+    };
+    (!place.is_empty()).then(|| {
+        format!(
+            "Keys and key versions in {place} that are not in the snapshot are lost, and so is all data that they encrypt. Keys that were disabled or deleted after the snapshot work again."
+        )
+    })
+}
+
 /// Asks for confirmation, and saves a snapshot of the current data in the working directory.
 /// Returns its path, or `None` without a backup.
 fn back_up(
     invocation: &mut Invocation<'_, '_>,
     session: &Session,
     path: &Path,
+    key_warning: Option<&str>,
 ) -> Result<Option<PathBuf>, i32> {
     // The server reports the problem with an invalid file.
     let Some(meta) = File::open(path).ok().and_then(|file| read_meta(file).ok()) else { return Ok(None) };
@@ -145,8 +170,11 @@ fn back_up(
         (false, false) => "Tokens created since then become invalid.",
     };
     let then = second(&rfc3339(meta.keystead.created_ms));
-    invocation
-        .confirm(&format!("This replaces the data of {} with those of {then}. {tokens}", second(&now)))?;
+    let keys = key_warning.map(|warning| format!("\n{warning}")).unwrap_or_default();
+    invocation.confirm(&format!(
+        "This replaces the data of {} with those of {then}. {tokens}{keys}",
+        second(&now)
+    ))?;
     if invocation.flags.bool("no-backup") {
         return Ok(None);
     }
