@@ -14,7 +14,7 @@ pub struct Args {
     pub strict: bool,
     /// Duration of one measurement.
     pub window: Duration,
-    /// Number of secrets, if it differs from the default of a benchmark.
+    /// Number of secrets or transit keys, if it differs from the default of a benchmark.
     pub secrets: Option<usize>,
     /// Number of tokens in the benchmarks of many tokens.
     pub tokens: u64,

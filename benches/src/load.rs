@@ -251,16 +251,15 @@ async fn client(mut stream: TlsStream<TcpStream>, shared: Rc<Shared>, number: us
         let begun = Instant::now();
         stream.write_all(&request.bytes).await?;
         stream.flush().await?;
-        let answer = read_answer(&mut stream, &mut buffer).await?;
+        let (status, body) = read_answer(&mut stream, &mut buffer).await?;
         if shared.in_window.get() {
             let nanos = u32::try_from(begun.elapsed().as_nanos()).unwrap_or(u32::MAX);
             shared.nanos.borrow_mut().push(nanos);
         }
         shared.answered.set(shared.answered.get() + 1);
-        let body = &buffer[answer.body_begins..answer.ends];
-        if !(200..300).contains(&answer.status) {
+        if !(200..300).contains(&status) {
             let body = String::from_utf8_lossy(body);
-            return Err(format!("status {} to {}: {body}", answer.status, request.line()).into());
+            return Err(format!("status {status} to {}: {body}", request.line()).into());
         }
         if sent.is_multiple_of(SAMPLE) && !request.is_answered_by(body) {
             return Err(format!("{}: {}", request.line(), String::from_utf8_lossy(body)).into());
@@ -281,15 +280,21 @@ async fn client(mut stream: TlsStream<TcpStream>, shared: Rc<Shared>, number: us
 struct Answer {
     status: u16,
     body_begins: usize,
-    ends: usize,
+    /// `None` for a body in chunks (RFC 9112, section 7.1), as Vault sends long responses.
+    ends: Option<usize>,
 }
 
-async fn read_answer(stream: &mut TlsStream<TcpStream>, buffer: &mut [u8]) -> Result<Answer> {
+/// Reads a response, and returns its status and body. A body in chunks keeps their sizes.
+async fn read_answer<'a>(stream: &mut TlsStream<TcpStream>, buffer: &'a mut [u8]) -> Result<(u16, &'a [u8])> {
     let (mut filled, mut answer) = (0, None::<Answer>);
     loop {
-        if let Some(answer) = answer.take_if(|answer| filled >= answer.ends) {
-            return if filled == answer.ends {
-                Ok(answer)
+        let is_complete = |answer: &mut Answer| match answer.ends {
+            Some(ends) => filled >= ends,
+            None => buffer[..filled].ends_with(b"\r\n0\r\n\r\n"),
+        };
+        if let Some(answer) = answer.take_if(is_complete) {
+            return if answer.ends.is_none_or(|ends| ends == filled) {
+                Ok((answer.status, &buffer[answer.body_begins..filled]))
             } else {
                 Err("the server sent data after the response".into())
             };
@@ -318,10 +323,6 @@ fn parse_head(bytes: &[u8]) -> Result<Option<Answer>> {
             length = std::str::from_utf8(&line[NAME.len()..])?.trim().parse().ok();
         }
     }
-    let length: usize = match (length, status) {
-        (Some(length), _) => length,
-        (None, 204) => 0,
-        (None, _) => return Err("a response has no Content-Length".into()),
-    };
-    Ok(Some(Answer { status, body_begins: end + 4, ends: end + 4 + length }))
+    let length: Option<usize> = if status == 204 { Some(0) } else { length };
+    Ok(Some(Answer { status, body_begins: end + 4, ends: length.map(|length| end + 4 + length) }))
 }

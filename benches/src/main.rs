@@ -25,6 +25,7 @@ mod requests;
 mod snapshot;
 mod tokens;
 mod train;
+mod transit;
 mod usage;
 mod vault;
 
@@ -53,11 +54,15 @@ fn main() -> Result<()> {
     }
     runtime.block_on(async {
         if let Some(vault) = &args.vault {
-            return Box::pin(vault::all(&args, vault, &mut report)).await;
+            if args.wants("vault/kv") {
+                Box::pin(vault::all(&args, vault, &mut report)).await?;
+            }
+            return Box::pin(transit::all(&args, &mut report)).await;
         }
         Box::pin(rates::all(&args, &mut report)).await?;
         Box::pin(access::all(&args, &mut report)).await?;
         Box::pin(tokens::all(&args, &mut report)).await?;
+        Box::pin(transit::all(&args, &mut report)).await?;
         Box::pin(lifecycle::all(&args, &mut report)).await
     })?;
     report.end()?;

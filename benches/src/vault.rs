@@ -70,7 +70,7 @@ pub async fn all(args: &Args, vault: &Path, report: &mut Report) -> Result<()> {
 fn row(name: &str, unit: &str, values: [f64; 3], goals: &[Goal], report: &mut Report) -> Result<()> {
     let [sled, segments, vault] = values;
     report.result(
-        &format!("vault/{name}"),
+        &format!("vault/kv/{name}"),
         &format!("sled {sled:.0}, segments {segments:.0}, Vault {vault:.0} {unit}"),
         &json!({ "sled": sled, "segments": segments, "vault": vault }),
         goals,
@@ -84,7 +84,7 @@ async fn keystead(args: &Args, log_engine: &'static str) -> Result<Cluster> {
 }
 
 /// Starts three nodes of Vault with KV v2 at `secret/`.
-async fn start_vault(program: &Path) -> Result<Cluster> {
+pub async fn start_vault(program: &Path) -> Result<Cluster> {
     let mut cluster = Builder::new(program, 3).prepare().await?;
     for at in 0..3 {
         std::fs::create_dir_all(cluster.at(at).data_dir())?;
