@@ -40,6 +40,24 @@ const WRITES: &[&str] = &[
     "DELETE secret/data/@",
     "DELETE secret/metadata/@",
     r#"PUT secret/config {"max_versions":5}"#,
+    r#"POST transit/encrypt/first-@ {"plaintext":"YQ=="}"#,
+    r#"once POST transit/keys/new-@ {"fail_if_exists":true}"#,
+    r#"POST transit/keys/@ {"exportable":true,"allow_plaintext_backup":true}"#,
+    "POST transit/keys/@/rotate",
+    r#"POST transit/keys/@/config {"min_decryption_version":2,"min_encryption_version":2}"#,
+    r#"POST transit/keys/@/trim {"min_available_version":2}"#,
+    r#"POST transit/keys/@/metadata {"aliases":["alias-@"],"tags":{"a":"b"}}"#,
+    r#"POST transit/keys/alias-@/config {"auto_rotate_period":"24h","deletion_allowed":true}"#,
+    "GET transit/backup/@",
+    "POST transit/keys/@/disable",
+    "POST transit/keys/@/enable",
+    "once DELETE transit/keys/@/scheduled",
+    "once POST transit/keys/@/cancel-deletion",
+    "once DELETE transit/keys/@",
+    r#"POST transit/restore/@ {"force":true,"backup":"eyJwb2xpY3kiOnsidHlwZSI6OCwibGF0ZXN0X3ZlcnNpb24iOjEsImtleXMiOnsiMSI6eyJrZXkiOiJBQUFBQUFBQUFBQUFBQUFBQUFBQUFBPT0ifX19fQ=="}"#,
+    r#"once POST transit/keys/public-@/import {"type":"ed25519","public_key":"-----BEGIN PUBLIC KEY-----\nMCowBQYDK2VwAyEAFMv+aKC4wm8xsCuuqH0kO/Ftu4tiPTBmhr80PXvWcWk=\n-----END PUBLIC KEY-----\n"}"#,
+    r#"POST transit/config/keys {"disable_upsert":false}"#,
+    r#"POST transit/cache-config {"size":500}"#,
     r#"PUT cubbyhole/@ {"a":"b"}"#,
     r#"PUT auth/token/roles/@ {"allowed_policies":"@"}"#,
     "POST auth/token/create/@",
@@ -126,6 +144,7 @@ async fn send_all_writes(name: impl Fn(usize) -> String) {
     for method in ["approle", "userpass"] {
         succeed(&clients[0], &format!(r#"POST sys/auth/{method} {{"type":"{method}"}}"#)).await;
     }
+    succeed(&clients[0], r#"POST sys/mounts/transit {"type":"transit"}"#).await;
     let app = token(&cluster, json!({})).await;
     let lines: &[&str] = &[r#"PUT secret/data/app/# {"data":{"a":"b"}}"#, "GET secret/data/app/#"];
     let traffic = [0, 1].map(|at| (cluster.at(at).client().with_token(&app), lines));

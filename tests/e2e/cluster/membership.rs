@@ -5,7 +5,6 @@ use crate::common::digests;
 use crate::common::logs;
 use std::{
     collections::BTreeMap,
-    path::Path,
     time::{Duration, Instant},
 };
 
@@ -227,9 +226,7 @@ async fn the_addresses_of_all_nodes_can_change_at_once() {
 
 #[tokio::test]
 async fn a_rolling_upgrade_raises_the_feature_level() {
-    // Cargo builds this example with the tests, unless only some targets were selected.
-    let former = Path::new(crate::common::BINARY).with_file_name("examples/former_release");
-    assert!(former.is_file(), "build {} first: cargo build --example former_release", former.display());
+    let former = crate::common::former_release();
     let program = Some(former.clone());
     let old = three_nodes().configure(move |_, config| config.binary.clone_from(&program));
     let cluster = Box::pin(old.ready()).await.unwrap();

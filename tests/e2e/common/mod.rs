@@ -5,6 +5,7 @@ pub mod digests;
 pub mod logs;
 pub mod state_rows;
 pub mod storage_writer;
+pub mod transit;
 
 use std::{
     any::Any,
@@ -82,6 +83,14 @@ pub fn vault_program() -> PathBuf {
     )
 }
 
+/// Path of the binary with an older feature level. Cargo builds it with the tests, unless only some
+/// targets were selected.
+pub fn former_release() -> PathBuf {
+    let former = Path::new(BINARY).with_file_name("examples/former_release");
+    assert!(former.is_file(), "build {} first: cargo build --example former_release", former.display());
+    former
+}
+
 /// Returns whether a program is installed. If not, it skips the test and names the Debian package.
 pub fn is_installed(program: &str, package: &str) -> bool {
     let found = find_program(program).is_some();
@@ -91,7 +100,8 @@ pub fn is_installed(program: &str, package: &str) -> bool {
     found
 }
 
-fn find_program(name: &str) -> Option<PathBuf> {
+/// Path of a program on the `PATH`.
+pub fn find_program(name: &str) -> Option<PathBuf> {
     let path = std::env::var_os("PATH")?;
     std::env::split_paths(&path).map(|directory| directory.join(name)).find(|file| file.is_file())
 }

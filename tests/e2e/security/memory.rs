@@ -8,7 +8,10 @@ use std::{
     time::Duration,
 };
 
-use crate::common::{BINARY, one_node, ready_cluster};
+use crate::common::{
+    BINARY, one_node, ready_cluster,
+    transit::{Transit, decode, encode},
+};
 use keystead::{
     barrier::{DirectoryMac, JoinMac, Keyring, PeerMac, TokenHashing, derive, derive_persistent},
     seal::{SealConfig, Share, combine},
@@ -179,6 +182,69 @@ async fn keys_are_in_memory_only_while_unsealed() {
         BTreeMap::new(),
         "shares in a sealed node"
     );
+}
+
+/// Secret parts of the transit keys that are named after `types`. This exports the keys.
+async fn transit_keys(transit: &Transit, types: &[&str]) -> Vec<Needle> {
+    let mut needles = Vec::new();
+    for name in types {
+        transit.post(&format!("keys/{name}/config"), json!({ "exportable": true })).await;
+        let export = async |kind: &str| {
+            let exported = transit.get(&format!("export/{kind}/{name}")).await;
+            let lines = exported["keys"]["1"].as_str().unwrap().lines();
+            decode(&lines.filter(|line| !line.starts_with("-----")).collect::<String>().into())
+        };
+        let mut secret = match *name {
+            "ed25519" => export("signing-key").await[..32].to_vec(),
+            // The private number in the format of SEC 1.
+            "ecdsa-p256" | "ecdsa-secp256k1" => export("signing-key").await[7..39].to_vec(),
+            // A part of the first prime in the format of PKCS #1.
+            "rsa-2048" => export("signing-key").await[580..612].to_vec(),
+            _ => export("encryption-key").await,
+        };
+        // Only one half is searched for, because the allocator overwrites the start of freed memory.
+        needles.push(Needle::new(*name, &secret[16..]));
+        needles.push(Needle::new(format!("{name}, HMAC"), &export("hmac-key").await[16..]));
+        // Libraries store large numbers with the lowest byte first.
+        secret.reverse();
+        needles.push(Needle::new(format!("{name}, reversed"), &secret[16..]));
+    }
+    needles
+}
+
+/// The test exports the keys only after it has copied the memory. Until then they never left the node.
+#[tokio::test]
+async fn a_sealed_node_has_no_transit_key_in_memory() {
+    const CIPHERS: [&str; 3] = ["aes256-gcm96", "chacha20-poly1305", "xchacha20-poly1305"];
+    const SIGNERS: [&str; 4] = ["ed25519", "ecdsa-p256", "ecdsa-secp256k1", "rsa-2048"];
+    if skipped() {
+        return;
+    }
+    let cluster = Box::pin(one_node().ready()).await.unwrap();
+    let (node, transit) = (cluster.at(0), Transit::mount(&cluster).await);
+    let (types, input) = ([&CIPHERS[..], &SIGNERS].concat(), json!({ "input": encode("text") }));
+    for name in &types {
+        transit.post(&format!("keys/{name}"), json!({ "type": name })).await;
+        transit.post(&format!("hmac/{name}"), input.clone()).await;
+        if CIPHERS.contains(name) {
+            assert_eq!(transit.decrypt(name, &transit.encrypt(name, "text").await).await, "text");
+        } else {
+            transit.post(&format!("sign/{name}"), input.clone()).await;
+        }
+    }
+    let (open, sealed) = (cluster.directory().join("open"), cluster.directory().join("sealed"));
+    memory::dump(node.pid(), &open).unwrap();
+    seal(&cluster, 0).await;
+    memory::dump(node.pid(), &sealed).unwrap();
+
+    node.unseal(cluster.shares()).await.unwrap();
+    cluster.wait_writable(0, TIMEOUT).await.unwrap();
+    let keys = transit_keys(&transit, &types).await;
+    let found = report(&memory::find_in_file(&open, &keys).unwrap());
+    for key in types {
+        assert!(found.keys().any(|(name, _)| name == key), "the search finds no cached {key}: {found:?}");
+    }
+    assert_eq!(report(&memory::find_in_file(&sealed, &keys).unwrap()), BTreeMap::new());
 }
 
 #[tokio::test]

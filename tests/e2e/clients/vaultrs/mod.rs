@@ -1,6 +1,7 @@
 //! Tests with vaultrs, an independent Rust client, over TLS against the leader and a standby.
 
 mod access;
+mod transit;
 
 use std::{
     collections::{BTreeMap, HashMap},
