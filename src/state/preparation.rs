@@ -4,7 +4,7 @@
 //!
 //! 1. The first run of the request authenticates, authorizes and audits it. Then the engine reads
 //!    its configuration and returns a [`Preparation`] instead of a response.
-//! 2. The node awaits the preparation, without locks and for at most [`TIMEOUT`].
+//! 2. The node awaits the preparation, usually without locks, and for at most [`TIMEOUT`].
 //! 3. The second run gets the result with [`Transaction::prepared`]. It depends on the records that
 //!    the preparation was based on. If one of them has changed, the request is prepared again,
 //!    on the leader and with locks on these records.
@@ -30,6 +30,7 @@ pub struct Preparation {
     work: Work,
     /// The records that the work is based on.
     pub(super) reads: Vec<(RecordKey, Option<Version>)>,
+    is_exclusive: bool,
 }
 
 /// The result of slow work that was done before a transaction, and the records it is based on.
@@ -46,7 +47,7 @@ impl Preparation {
         work: impl Future<Output = Result<T, ApiError>> + Send + 'static,
     ) -> Self {
         let work = async { work.await.map(|value| Box::new(value) as Value) };
-        Self { work: Box::pin(work), reads: Vec::new() }
+        Self { work: Box::pin(work), reads: Vec::new(), is_exclusive: false }
     }
 
     /// Requests CPU-heavy `work` that is done on a separate thread before the transaction.
@@ -58,6 +59,18 @@ impl Preparation {
     ) -> Self {
         let client = client.to_owned();
         Self::new(async move { cpu_work::run(queue, &client, work).await? })
+    }
+
+    /// Makes the leader lock the records that the work is based on, as if the work wrote them.
+    ///
+    /// For work that creates a record. Of many equal requests, only the first then does the work.
+    pub fn exclusive(self) -> Self {
+        Self { is_exclusive: true, ..self }
+    }
+
+    /// Whether [`exclusive`](Self::exclusive) was called.
+    pub fn is_exclusive(&self) -> bool {
+        self.is_exclusive
     }
 
     /// Returns the keys of the records that the work is based on.

@@ -137,10 +137,12 @@ async fn run_transaction(
             drop(txn);
             // An audit device has recorded the request before any work is done for it.
             context.audit.wait_written().await?;
-            // The first preparation holds no locks. If a write has made its result obsolete, the
-            // next one locks the records that it is based on.
-            let based_on = preparation.records().filter(|_| prepared.is_some());
-            match ticket.lock_or_enqueue(&core.record_locks.lock_set(based_on, [], [])) {
+            // The first preparation holds no locks, unless it is exclusive. If a write has made its
+            // result obsolete, the next one locks the records that it is based on.
+            let is_exclusive = preparation.is_exclusive();
+            let based_on = preparation.records().filter(|_| is_exclusive || prepared.is_some());
+            let created = preparation.records().filter(|_| is_exclusive);
+            match ticket.lock_or_enqueue(&core.record_locks.lock_set(based_on, [], created)) {
                 true => prepared = Some(Arc::new(preparation.run().await?)),
                 false => ticket.wait().await,
             }

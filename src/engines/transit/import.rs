@@ -73,7 +73,11 @@ pub fn read_wrapping_key(request: &EngineRequest<'_>, _: NoFields, view: &mut Mo
     }
     let now_ms = view.now_ms();
     let generate = move || Ok(StoredVersion::generate(KeyType::Rsa4096, 0, now_ms)?);
-    view.prepare(|_| Ok(slow_work(CpuQueue::KeyGeneration, &request.original.client_address, generate)))?;
+    view.prepare(|view| {
+        // Read again, so that this record is locked.
+        view.cached::<Version>(WRAPPING_KEY)?;
+        Ok(slow_work(CpuQueue::KeyGeneration, &request.original.client_address, generate).exclusive())
+    })?;
     view.put(WRAPPING_KEY, &view.prepared::<StoredVersion>()?)?;
     read_wrapping_key(request, NoFields, view)
 }

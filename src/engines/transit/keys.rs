@@ -174,8 +174,10 @@ fn generate(key: &Key, client: &str, view: &mut MountView) -> Result<StoredVersi
     }
     view.prepare(|view| {
         // The result is only for this key, as it is now.
-        store::find(&key.name, view)?;
-        Ok(slow_work(CpuQueue::KeyGeneration, client, generate))
+        let is_new = store::find(&key.name, view)?.is_none();
+        let work = slow_work(CpuQueue::KeyGeneration, client, generate);
+        // A rotation holds no lock, so that the key can be disabled meanwhile.
+        Ok(if is_new { work.exclusive() } else { work })
     })?;
     view.prepared()
 }

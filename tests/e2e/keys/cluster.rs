@@ -119,6 +119,21 @@ async fn concurrent_first_encryptions_create_one_key() {
     }
 }
 
+/// If each request generated a key of its own, the last ones would wait too long and fail.
+#[tokio::test]
+async fn concurrent_requests_generate_one_rsa_key() {
+    let cluster = ready_cluster().await;
+    Transit::mount(&cluster).await;
+    let nodes = on_all_nodes(&cluster);
+    let clients = || nodes.iter().cycle().take(96);
+    for keys in [
+        join_all(clients().map(|node| node.get("wrapping_key"))).await,
+        join_all(clients().map(|node| node.post("keys/k", json!({ "type": "rsa-4096" })))).await,
+    ] {
+        assert!(keys.iter().all(|key| *key == keys[0]));
+    }
+}
+
 /// The test compares two durations, so that other load on the machine does not matter.
 #[tokio::test]
 async fn rsa_delays_neither_logins_nor_encryptions() {
