@@ -9,13 +9,15 @@ use zeroize::ZeroizeOnDrop;
 
 use super::aad::Aad;
 use super::{RecordType, VaultId};
-use crate::secret::{BarrierKey, Locked, SecretBytes, random_array};
+use crate::secret::{BarrierKey, Locked, SecretBytes, random_array, wiping_stack};
 
 const VERSION: u8 = 1;
 const TYPE_TAG: &str = "keystead/v1/value";
 const NONCE_AT: usize = 5;
 const TEXT_AT: usize = NONCE_AT + 12;
 const TAG_LEN: usize = 16;
+/// Stack that is wiped after the cipher, which leaves blocks of the plaintext there.
+const STACK_BYTES: usize = if cfg!(debug_assertions) { 64 << 10 } else { 16 << 10 };
 
 /// Number of bytes that encryption adds to a value.
 pub const VALUE_OVERHEAD: usize = TEXT_AT + TAG_LEN;
@@ -74,7 +76,7 @@ impl ValueCipher {
     pub(super) fn new(term: u32, key: &BarrierKey) -> Self {
         // The key schedule begins with the key. It is built on the stack, and then moved.
         let build = || Locked::new(Cipher(Aes256GcmSiv::new(key.expose().into())));
-        let cipher = crate::secret::wiping_stack::<{ 128 << 10 }, _>(build);
+        let cipher = wiping_stack::<{ 128 << 10 }, _>(build);
         Self { term, cipher }
     }
 
@@ -110,9 +112,9 @@ impl ValueCipher {
         sealed.extend_from_slice(plaintext);
         let aad = self.aad(vault, record_type, path);
         let cipher = &self.cipher.expose().0;
-        let tag = cipher
-            .encrypt_inout_detached(&nonce.into(), &aad, (&mut sealed[TEXT_AT..]).into())
-            .expect("values are below the limit of RFC 8452, 64 GiB");
+        let encrypt = || cipher.encrypt_inout_detached(&nonce.into(), &aad, (&mut sealed[TEXT_AT..]).into());
+        let tag =
+            wiping_stack::<STACK_BYTES, _>(encrypt).expect("values are below the limit of RFC 8452, 64 GiB");
         sealed.extend_from_slice(&tag);
         sealed
     }
@@ -131,9 +133,9 @@ impl ValueCipher {
         let aad = self.aad(vault, record_type, path);
         let mut plaintext = SecretBytes::from(text.to_vec());
         let cipher = &self.cipher.expose().0;
-        cipher
-            .decrypt_inout_detached(&nonce.into(), &aad, plaintext.as_mut().into(), tag.into())
-            .map_err(|_| OpenValueError::NotAuthentic)?;
+        let decrypt =
+            || cipher.decrypt_inout_detached(&nonce.into(), &aad, plaintext.as_mut().into(), tag.into());
+        wiping_stack::<STACK_BYTES, _>(decrypt).map_err(|_| OpenValueError::NotAuthentic)?;
         Ok(plaintext)
     }
 

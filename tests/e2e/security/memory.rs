@@ -198,8 +198,12 @@ async fn transit_keys(transit: &Transit, types: &[&str]) -> Vec<Needle> {
             "ed25519" => export("signing-key").await[..32].to_vec(),
             // The private number in the format of SEC 1.
             "ecdsa-p256" | "ecdsa-secp256k1" => export("signing-key").await[7..39].to_vec(),
-            // A part of the first prime in the format of PKCS #1.
-            "rsa-2048" => export("signing-key").await[580..612].to_vec(),
+            // In PKCS #1, the private numbers follow the public ones. The first prime is at 540.
+            "rsa-2048" => {
+                let der = export("signing-key").await;
+                needles.extend(der[290..].chunks_exact(16).map(|part| Needle::new("rsa-2048, part", part)));
+                der[580..612].to_vec()
+            }
             _ => export("encryption-key").await,
         };
         // Only one half is searched for, because the allocator overwrites the start of freed memory.
