@@ -9,7 +9,7 @@ use std::{
 /// The modules of each layer, from the lowest to the highest. A module may import modules of its
 /// own layer and of lower ones.
 const LAYERS: &[&[&str]] = &[
-    &["secret", "barrier", "seal", "config", "client", "telemetry"],
+    &["secret", "barrier", "seal", "config", "telemetry"],
     &["logical"],
     &["state"],
     &["token", "policy", "lease", "quota", "backup"],

@@ -19,7 +19,6 @@ mod auth;
 mod backup;
 pub mod barrier;
 pub mod cli;
-pub mod client;
 pub mod config;
 pub mod core;
 mod engines;
@@ -39,6 +38,7 @@ mod token;
 #[cfg(test)]
 mod layers_test;
 
+pub use keystead_client::transport as client;
 pub use logical::Operation;
 #[cfg(debug_assertions)]
 pub use node::set_feature_level_for_tests;

@@ -4,9 +4,9 @@ use std::net::IpAddr;
 
 use ::http::{HeaderValue, Uri};
 use hyper_util::client::proxy::matcher::{Intercept, Matcher};
+use ipnet::IpNet;
 
 use super::address::parse_authority;
-use crate::config::IpRange;
 
 /// Decides which proxy, if any, a request goes through.
 #[derive(Default)]
@@ -21,7 +21,7 @@ pub struct ProxySettings {
 /// An entry of `NO_PROXY`: servers that are reached without the proxy.
 enum Exception {
     All,
-    Range(IpRange),
+    Range(IpNet),
     Address(IpAddr, Option<u16>),
     Domain { suffix: String, with_apex: bool, port: Option<u16> },
 }
@@ -88,7 +88,7 @@ impl Exception {
         if entry == "*" {
             return Some(Self::All);
         }
-        if let Ok(range) = IpRange::parse(&entry) {
+        if let Ok(range) = entry.parse().or_else(|_| entry.parse::<IpAddr>().map(IpNet::from)) {
             return Some(Self::Range(range));
         }
         let authority = parse_authority(&entry).ok()?;
@@ -105,7 +105,7 @@ impl Exception {
     fn matches(&self, host: &str, ip: Option<IpAddr>, port: u16) -> bool {
         match self {
             Self::All => true,
-            Self::Range(range) => ip.is_some_and(|ip| range.contains(ip)),
+            Self::Range(range) => ip.is_some_and(|ip| range.contains(&ip)),
             Self::Address(address, only) => ip == Some(*address) && only.is_none_or(|only| only == port),
             Self::Domain { suffix, with_apex, port: only } => {
                 (host.ends_with(suffix) || *with_apex && host == &suffix[1..])

@@ -11,8 +11,6 @@
 //! - the proxy variables of Go programs ([`ProxySettings`]),
 //! - error texts of Go's `net/http`, because scripts match them ([`ClientError`]).
 
-#![cfg_attr(test, allow(clippy::unwrap_used))] // in a test, a panic is the report
-
 mod address;
 mod config;
 mod connect;
