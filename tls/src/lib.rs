@@ -12,6 +12,7 @@
 //! - [`ClientTls`] is the client side, for the command line and for nodes that join a cluster.
 //! - [`verify_client_chain`] verifies client certificates for the `cert` auth method.
 //! - [`issue`] creates a CA and certificates for operators without a PKI.
+//! - [`kes`] has the identities and API keys of clients of the KES API.
 //! - [`Certificate`] has the fields of a certificate, to show them to an operator.
 //!
 //! # Guarantees
@@ -33,6 +34,7 @@ mod error;
 pub mod external_ca;
 mod inspect;
 pub mod issue;
+pub mod kes;
 mod keys;
 mod node_key;
 mod peer;
