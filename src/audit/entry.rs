@@ -263,8 +263,8 @@ impl EntryFormatter<'_> {
     pub fn shared_text(&self, context: &AuditContext, request: &Request) -> SharedText {
         let mut auth = JsonText(String::with_capacity(768));
         auth.braces(|out| {
-            if let (Some(record), Some(token)) = (&context.token, &request.token) {
-                self.token(out, record, token);
+            if let Some(record) = &context.token {
+                self.token(out, record, request.token.as_ref());
             }
             if context.token.is_some() || context.allowed {
                 out.object("policy_results", |out| policy_results(out, context));
@@ -278,13 +278,15 @@ impl EntryFormatter<'_> {
         SharedText { auth: auth.0, request: fields.0 }
     }
 
-    fn token(&self, out: &mut JsonText, record: &TokenRecord, token: &SecretString) {
+    fn token(&self, out: &mut JsonText, record: &TokenRecord, token: Option<&SecretString>) {
         if !record.accessor.is_empty() {
             out.name("accessor");
             self.accessor(out, &record.accessor);
         }
-        out.name("client_token");
-        self.text(out, token.expose());
+        if let Some(token) = token {
+            out.name("client_token");
+            self.text(out, token.expose());
+        }
         out.field("display_name", &record.display_name);
         if !record.entity_id.is_empty() {
             out.field("entity_id", &record.entity_id);

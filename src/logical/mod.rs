@@ -5,6 +5,7 @@
 //! their errors never repeat a value that a client has sent.
 
 pub mod client_address;
+mod credential;
 mod error;
 pub mod fields;
 mod glob;
@@ -19,6 +20,7 @@ pub mod time;
 mod timestamp;
 pub mod uuid;
 
+pub use self::credential::{Credential, KesCredential};
 #[cfg(test)]
 pub use self::path::{MAX_PATH_BYTES, MAX_PATH_SEGMENTS, MAX_SEGMENT_BYTES};
 pub use self::{

@@ -6,7 +6,7 @@ use percent_encoding::percent_decode_str;
 use serde_json::{Map, Value};
 
 use super::{
-    ApiError, RequestPath,
+    ApiError, Credential, RequestPath,
     json::{self, JsonError},
     map_to_text,
     path::has_valid_escapes,
@@ -71,6 +71,8 @@ pub struct Request {
     pub data: Map<String, Value>,
     /// The client's token.
     pub token: Option<SecretString>,
+    /// What authenticates the client instead of a token. Only a front end sets it.
+    pub credential: Option<Box<Credential>>,
     /// Whether the client wants a redirect to the leader instead of a forwarded request.
     pub no_forward: bool,
     /// Lifetime of the wrapping token in seconds, if the client wants a wrapped response.
@@ -103,8 +105,8 @@ impl Drop for Request {
     }
 }
 
-#[derive(Encode, Decode)]
-struct Wire {
+#[derive(Clone, Encode, Decode)]
+struct WireV1 {
     id: [u8; 16],
     operation: Operation,
     path: String,
@@ -122,7 +124,26 @@ struct Wire {
     internal: bool,
     headers: Vec<(String, String)>,
 }
-record!(Wire);
+record!(WireV1);
+
+#[derive(Encode, Decode)]
+struct Wire {
+    request: WireV1,
+    credential: Option<Box<Credential>>,
+}
+
+impl Record for Wire {
+    type Previous = WireV1;
+    const FEATURE_LEVEL: u32 = 4;
+
+    fn upgrade(request: WireV1) -> Self {
+        Self { request, credential: None }
+    }
+
+    fn downgrade(&self) -> Option<WireV1> {
+        self.credential.is_none().then(|| self.request.clone())
+    }
+}
 
 impl Request {
     /// Creates a request for `path` without fields or a token.
@@ -140,6 +161,7 @@ impl Request {
             path,
             data: Map::new(),
             token: None,
+            credential: None,
             no_forward: false,
             wrap_ttl_s: None,
             client_address: String::new(),
@@ -155,7 +177,7 @@ impl Request {
     ///
     /// The buffer contains the token and secrets. It is sent over mutual TLS only.
     pub fn encode(&self, feature_level: u32) -> Result<SecretBytes, ApiError> {
-        let wire = Wire {
+        let request = WireV1 {
             id: self.id.0,
             operation: self.operation,
             // The leader computes the canonical path from its own mount table.
@@ -173,12 +195,12 @@ impl Request {
             internal: self.internal,
             headers: self.headers.clone(),
         };
-        wire.to_bytes(feature_level)
+        Wire { request, credential: self.credential.clone() }.to_bytes(feature_level)
     }
 
     /// Decodes a forwarded request, with the same checks as for a client's request.
     pub fn decode(bytes: &[u8]) -> Result<Self, ApiError> {
-        let wire = Wire::from_bytes(bytes)?;
+        let Wire { request: wire, credential } = Wire::from_bytes(bytes)?;
         let path =
             RequestPath::from_decoded(wire.path).map_err(|error| ApiError::invalid(error.to_string()))?;
         Ok(Self {
@@ -188,6 +210,7 @@ impl Request {
             uri: wire.uri,
             data: text_to_map(wire.data.expose())?,
             token: wire.token,
+            credential,
             no_forward: wire.no_forward,
             wrap_ttl_s: wire.wrap_ttl_s,
             client_address: wire.client_address,
@@ -357,6 +380,18 @@ mod tests {
     }
 
     #[test]
+    fn credential_is_forwarded_only_to_nodes_that_know_it() {
+        let mut request = Request::new(Operation::Read, RequestPath::from_encoded("transit/keys/a").unwrap());
+        assert_eq!(request.encode(3).unwrap()[0], WireV1::VERSION);
+        let (identity, mount, api_path) = ("1f".to_owned(), "transit/".to_owned(), "/v1/status".to_owned());
+        let kes = crate::logical::KesCredential { identity, is_admin: false, mount, api_path };
+        request.credential = Some(Box::new(Credential::Kes(kes)));
+        assert!(request.encode(3).err().unwrap().to_string().contains("upgrade all nodes"));
+        let back = Request::decode(&request.encode(4).unwrap()).unwrap();
+        assert!(matches!(back.credential.as_deref(), Some(Credential::Kes(kes)) if kes.identity == "1f"));
+    }
+
+    #[test]
     fn forwarded_requests_are_decoded_and_checked() {
         let mut request =
             Request::new(Operation::Update, RequestPath::from_encoded("secret/data/a").unwrap());
@@ -370,7 +405,7 @@ mod tests {
         assert_eq!((&back.data, back.path.as_str()), (&request.data, "secret/data/a"));
         assert_eq!(back.token.as_ref().unwrap().expose(), "hvs.x");
 
-        let wire = Wire {
+        let wire = WireV1 {
             headers: Vec::new(),
             id: [1; 16],
             operation: Operation::Read,

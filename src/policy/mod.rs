@@ -5,10 +5,12 @@
 //! change applies to every request that starts after it is acknowledged, on every node.
 //!
 //! Password policies are unrelated. They describe generated passwords, see [`password_policies`].
+//! Clients of the KES API have the simpler policies in [`kes`].
 
 mod acl;
 mod builtin;
 mod cache;
+pub mod kes;
 mod param;
 mod parse;
 pub mod password_policies;

@@ -152,8 +152,19 @@ impl TokenRecord {
             token_type: TokenType::Service,
             accessor: random_base62(24),
             policies: vec!["root".to_owned()],
-            display_name: "root".to_owned(),
             path: "auth/token/root".to_owned(),
+            ..Self::for_credential("root".to_owned(), created_ms)
+        }
+    }
+
+    /// Creates a record without policies that stands for a credential during one request.
+    pub fn for_credential(display_name: String, created_ms: u64) -> Self {
+        Self {
+            token_type: TokenType::Batch,
+            accessor: String::new(),
+            policies: Vec::new(),
+            display_name,
+            path: String::new(),
             created_ms,
             renewed_ms: None,
             expires_ms: None,

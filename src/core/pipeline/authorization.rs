@@ -8,7 +8,7 @@ use std::sync::Arc;
 use super::{Access, RequestContext, Route, engine_requests::engine_access};
 use crate::{
     core::{Core, sys::access::wrapping},
-    logical::{ApiError, Operation, Request},
+    logical::{ApiError, Credential, Operation, Request},
     policy::AclRequest,
     state::Transaction,
     token::{self, TokenRecord, TokenType, Unsealed},
@@ -36,7 +36,7 @@ pub struct UncheckedCall<'a> {
 pub enum Caller {
     /// A client whose token was not needed.
     Anonymous,
-    /// The holder of a token.
+    /// The holder of a token, or of a credential that the record stands for.
     Holder(Arc<TokenRecord>),
 }
 
@@ -91,8 +91,14 @@ fn refused(route: &Route, error: ApiError) -> ApiError {
     if route.access == Access::KeyShares { ApiError::Forbidden(TOKEN_NEEDED.to_owned()) } else { error }
 }
 
+/// Counts a request that policies do not allow, and returns its error.
+fn denied(route: &Route) -> ApiError {
+    metrics::counter!("keystead_core_denied_total").increment(1);
+    refused(route, ApiError::PermissionDenied)
+}
+
 impl UncheckedCall<'_> {
-    /// Finds and checks the token of the request, if its route needs one.
+    /// Checks the credential of the request, or its token if its route needs one.
     ///
     /// # Errors
     /// [`ApiError::unauthenticated`] without a token, [`ApiError::InvalidToken`] for one that is not
@@ -110,6 +116,10 @@ impl UncheckedCall<'_> {
             }
             other => other,
         };
+        if let Some(credential) = &request.credential {
+            let caller = Caller::Holder(Arc::new(self.check_credential(credential, txn)?));
+            return Ok(Authenticated { caller, access });
+        }
         let caller = match (access, &request.token) {
             (Access::Public | Access::Login, _) | (Access::OptionalToken, None) => Caller::Anonymous,
             (_, None) => return Err(refused(route, ApiError::unauthenticated())),
@@ -201,6 +211,13 @@ impl Authenticated {
             }
             _ => return Err(ApiError::PermissionDenied),
         };
+        if let Some(Credential::Kes(kes)) = request.credential.as_deref() {
+            if access == Access::Sudo || !call.kes_allows(kes, record, txn)? {
+                return Err(denied(route));
+            }
+            let creates = core.is_audited(unsealed, txn)? && core.creates(request, route, unsealed, txn)?;
+            return Ok(Authorized { caller, access, sudo: false, creates });
+        }
         let acl = core.policies.acl(record, &unsealed.barrier, txn)?;
         // A root token may create and update. Audit entries say which it was.
         let writes = request.operation == Operation::Update;
@@ -214,8 +231,7 @@ impl Authenticated {
             wrap_ttl_s: request.wrap_ttl_s,
         });
         if !decision.allowed() || (access == Access::Sudo && !decision.sudo) {
-            metrics::counter!("keystead_core_denied_total").increment(1);
-            return Err(refused(route, ApiError::PermissionDenied));
+            return Err(denied(route));
         }
         Ok(Authorized { caller, access, sudo: decision.sudo, creates })
     }

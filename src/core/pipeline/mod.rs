@@ -12,6 +12,7 @@ mod authorization;
 pub(crate) mod body_limit;
 pub(crate) mod canonical;
 mod context;
+mod credentials;
 pub(super) mod engine_requests;
 mod forward;
 pub(super) mod in_flight;

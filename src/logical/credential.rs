@@ -1,0 +1,26 @@
+//! Credentials with which a request is authenticated instead of a token.
+
+use bincode::{Decode, Encode};
+
+/// What a front end knows about a client that has no token.
+///
+/// It is forwarded with its request. The pipeline checks it in the transaction of the request, and
+/// derives a token record that exists only in memory. A client cannot choose its fields.
+#[derive(Clone, Encode, Decode)]
+pub enum Credential {
+    /// The TLS certificate of a client of the KES API.
+    Kes(KesCredential),
+}
+
+/// A client of the KES API, and what it asked for.
+#[derive(Clone, Encode, Decode)]
+pub struct KesCredential {
+    /// The hash of the public key whose private key the client has proved to have.
+    pub identity: String,
+    /// Whether it is the `admin_identity` of the listener that received the request.
+    pub is_admin: bool,
+    /// The path of the listener's transit mount, with a final slash.
+    pub mount: String,
+    /// The decoded path of the KES request, such as `/v1/key/generate/NAME`. Policies match it.
+    pub api_path: String,
+}
