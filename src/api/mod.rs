@@ -3,8 +3,9 @@
 //! - `listener` accepts connections, and limits what their clients can use. Start with [`serve`].
 //! - A [`listener::FrontEnd`] is one HTTP API. It translates requests for
 //!   [`Core`](crate::core::Core), and renders the responses. [`VaultApi`] in `vault` is the front end
-//!   for Vault's clients.
+//!   for Vault's clients, and [`kes`] has the one for MinIO's Key Encryption Service.
 
+pub mod kes;
 mod listener;
 mod vault;
 

@@ -8,6 +8,7 @@ use super::{
     address::{IpRange, ListenAddress, allow_list::AllowList},
     error::{ConfigError, ConfigWarning},
     hcl::Value,
+    listener_api::{LABELS, ListenerApi},
     section::{Block, KeySupport, Keys, Section, nearest, printable, strings_of},
 };
 
@@ -16,15 +17,28 @@ use KeySupport::{NotNeeded, NotYet, Supported, Unenforced};
 /// A `listener` block.
 #[derive(Debug, Clone)]
 pub enum ListenerConfig {
-    /// `listener "tcp"`
+    /// `listener "tcp"`, or a listener for another API than Vault's.
     Tcp(Box<TcpListenerConfig>),
     /// `listener "unix"`
     Unix(UnixListenerConfig),
 }
 
-/// The block `listener "tcp"`.
+impl ListenerConfig {
+    /// Returns the settings if this is a `listener "tcp"`. Only that has a cluster port.
+    #[must_use]
+    pub fn vault_tcp(&self) -> Option<&TcpListenerConfig> {
+        match self {
+            Self::Tcp(tcp) if tcp.api == ListenerApi::Vault => Some(tcp),
+            _ => None,
+        }
+    }
+}
+
+/// The block of a listener on a TCP port.
 #[derive(Debug, Clone)]
 pub struct TcpListenerConfig {
+    /// The HTTP API that it serves.
+    pub api: ListenerApi,
     /// Address of the API.
     pub address: ListenAddress,
     /// Address of the cluster port, for other nodes. The default is the next port after `address`.
@@ -215,6 +229,7 @@ impl TcpListenerConfig {
     pub fn new(address: ListenAddress) -> Self {
         let any_port = || ListenAddress { host: address.host.clone(), port: 0 };
         Self {
+            api: ListenerApi::Vault,
             cluster_address: address.next_port().unwrap_or_else(any_port),
             address,
             tls: None,
@@ -327,8 +342,8 @@ pub(super) fn read_all(
     let mut taken: Vec<(ListenAddress, String)> = Vec::new();
     for block in blocks {
         let listener = match block.label {
-            "tcp" => ListenerConfig::Tcp(Box::new(tcp(block, warnings)?)),
             "unix" => ListenerConfig::Unix(unix(block, warnings)?),
+            label if LABELS.contains(&label) => ListenerConfig::Tcp(Box::new(tcp(block, warnings)?)),
             other => return Err(block.location.error(unknown_kind(other))),
         };
         if let ListenerConfig::Tcp(tcp) = &listener {
@@ -336,8 +351,9 @@ pub(super) fn read_all(
             let api = (&tcp.address, format!("the API address of the listener on line {line}"));
             let cluster =
                 (&tcp.cluster_address, format!("the cluster address of the listener on line {line}"));
+            let has_cluster_port = uses_cluster_port && tcp.api == ListenerApi::Vault;
             for (address, name) in
-                [Some(api), Some(cluster).filter(|_| uses_cluster_port)].into_iter().flatten()
+                [Some(api), Some(cluster).filter(|_| has_cluster_port)].into_iter().flatten()
             {
                 // Listeners may share a cluster address, because only one cluster port is opened.
                 let is_cluster = |name: &str| name.starts_with("the cluster");
@@ -358,15 +374,18 @@ pub(super) fn read_all(
 }
 
 fn unknown_kind(kind: &str) -> String {
-    let hint = nearest(kind, ["tcp", "unix"].into_iter()).map(|name| format!("; did you mean \"{name}\"?"));
-    let hint = hint.unwrap_or_else(|| "; supported are \"tcp\" and \"unix\"".to_owned());
+    let hint = nearest(kind, LABELS.iter().copied()).map(|name| format!("; did you mean \"{name}\"?"));
+    let hint = hint.unwrap_or_else(|| format!("; supported are \"{}\"", LABELS.join("\", \"")));
     format!("unknown listener \"{}\"{hint}", printable(kind))
 }
 
 fn tcp(block: &Block<'_>, warnings: &mut Vec<ConfigWarning>) -> Result<TcpListenerConfig, ConfigError> {
-    let section = block.open("listener \"tcp\"", &[TCP_KEYS], warnings)?;
+    let (own_keys, port) = ListenerApi::defaults(block.label);
+    let keys = [own_keys, &[TCP_KEYS]].concat();
+    let section = block.open(&format!("listener \"{}\"", block.label), &keys, warnings)?;
+    let api = ListenerApi::read(block.label, &section)?;
     let address = section.parsed_text("address", ListenAddress::parse)?;
-    let address = address.unwrap_or_else(|| ListenAddress { host: "127.0.0.1".to_owned(), port: 8200 });
+    let address = address.unwrap_or_else(|| ListenAddress { host: "127.0.0.1".to_owned(), port });
     let cluster_address = match section.parsed_text("cluster_address", ListenAddress::parse)? {
         Some(given) => given,
         None => address.next_port().ok_or_else(|| {
@@ -378,6 +397,7 @@ fn tcp(block: &Block<'_>, warnings: &mut Vec<ConfigWarning>) -> Result<TcpListen
     let max_request_size =
         section.unsigned_or_default("max_request_size", warnings)?.filter(|size| *size > 0);
     Ok(TcpListenerConfig {
+        api,
         address,
         cluster_address,
         tls: tls(&section, block, warnings)?,
@@ -453,8 +473,11 @@ fn tls(
     let max_version = section.parsed_text("tls_max_version", tls_version)?;
     let cipher_suites = cipher_suites(section, warnings)?;
     let missing = |key: &str| {
-        let remedy = "(or tls_disable = true, which sends secrets unencrypted)";
-        block.location.error(format!("listener \"tcp\" needs \"{key}\" {remedy}"))
+        let remedy = match block.label {
+            "kes" => "",
+            _ => " (or tls_disable = true, which sends secrets unencrypted)",
+        };
+        block.location.error(format!("listener \"{}\" needs \"{key}\"{remedy}", block.label))
     };
     if require_and_verify_client_cert && disable_client_certs {
         let text = "tls_disable_client_certs and tls_require_and_verify_client_cert cannot be used together; keep one";

@@ -21,6 +21,7 @@ mod error;
 mod fuzz_tests;
 pub(crate) mod hcl;
 mod listener;
+mod listener_api;
 mod seal;
 mod section;
 mod server;
@@ -44,6 +45,7 @@ pub use listener::{
     ListenerTls, ProxyProtocol, StatusHeaders, TcpListenerConfig, TlsVersion, UnixListenerConfig,
     XForwardedFor,
 };
+pub use listener_api::{DEFAULT_TRANSIT_MOUNT, KesListenerConfig, ListenerApi};
 pub use seal::key_hsm::KeyHsmConfig;
 pub use seal::key_service::{AwsCredentials, AwsKmsConfig, TransitConfig};
 pub use seal::secret_source::SecretSource;
@@ -112,6 +114,7 @@ fn sections_with(key: &str) -> Vec<&'static str> {
         ("storage \"raft\"", storage::RAFT_KEYS),
         ("retry_join", storage::RETRY_JOIN_KEYS),
         ("listener \"tcp\"", listener::TCP_KEYS),
+        ("listener \"kes\"", listener_api::KES_KEYS),
         ("listener \"unix\"", listener::UNIX_KEYS),
         ("telemetry of listener \"tcp\"", listener::TELEMETRY_KEYS),
         ("telemetry", telemetry::KEYS),

@@ -294,11 +294,7 @@ impl ServerConfig {
                 bound.host == "localhost" || bound.host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
             Some((!bound.collides_with(advertised), is_loopback, bound.port != advertised.port))
         };
-        let listeners = self.listeners.iter().filter_map(|listener| match listener {
-            ListenerConfig::Tcp(tcp) => Some(&**tcp),
-            ListenerConfig::Unix(_) => None,
-        });
-        listeners.min_by_key(distance)
+        self.listeners.iter().filter_map(ListenerConfig::vault_tcp).min_by_key(distance)
     }
 }
 
@@ -399,7 +395,7 @@ fn read_entries(
     let is_raft = matches!(block.storage, StorageConfig::Raft(_));
     let blocks = section.labelled("listener")?;
     let listeners = listener::read_all(&blocks, is_raft, warnings)?;
-    if !listeners.iter().any(|listener| matches!(listener, ListenerConfig::Tcp(_))) {
+    if !listeners.iter().any(|listener| listener.vault_tcp().is_some()) {
         let message = "no listener; add listener \"tcp\" { address = \"127.0.0.1:8200\" .. }".to_owned();
         return Err(ConfigError::Incomplete { message });
     }

@@ -14,7 +14,9 @@ use keystead_tls::{ClientTls, issue};
 use serde_json::{Value, json};
 
 use super::{
-    CommandError, ServerArgs, prepare_process, say,
+    CommandError, ServerArgs,
+    dev_kes::DevKes,
+    prepare_process, say,
     start::{DEV_NODE, DEV_ROOT_TOKEN, DevSettings, Server},
     stop,
 };
@@ -25,6 +27,7 @@ use crate::{
         TcpListenerConfig,
     },
     core::node::{InitRequest, Node as _, UnsealRequest},
+    logical::{Operation, Request, RequestPath, json::into_object},
     secret::SecretString,
 };
 
@@ -60,10 +63,17 @@ pub async fn single(args: &ServerArgs) -> Result<(), CommandError> {
     if let Some(tls) = &tls {
         exports += &format!("    export VAULT_CACERT='{}'\n", tls.ca_file.display());
     }
+    let mut listeners = vec![ListenerConfig::Tcp(Box::new(listener))];
+    if let Some(kes) = DevKes::from_args(args)? {
+        let dir = data.path().join("kes");
+        std::fs::create_dir(&dir)?;
+        let tls = dev_tls(&kes.addresses[0], &dir)?;
+        exports += &kes.exports(&tls.ca_file);
+        listeners.push(kes.listener(tls.listener));
+    }
     let mut raft = RaftStorageConfig::new(data.path().join("raft"));
     raft.log_engine = Some(args.dev_log_engine);
-    let mut config =
-        ServerConfig::new(StorageConfig::Raft(Box::new(raft)), vec![ListenerConfig::Tcp(Box::new(listener))]);
+    let mut config = ServerConfig::new(StorageConfig::Raft(Box::new(raft)), listeners);
     config.disable_mlock = true;
     prepare_process(args, &config)?;
     let root_token = args.dev_root_token_id.clone().map(SecretString::new);
@@ -78,6 +88,12 @@ pub async fn single(args: &ServerArgs) -> Result<(), CommandError> {
     let key = init.keys_base64.first().cloned();
     let unseal = UnsealRequest { key: key.clone(), reset: None, migrate: false, cluster: false };
     server.node.unseal(unseal).await.map_err(failed)?;
+    for (path, body) in DevKes::writes().into_iter().filter(|_| args.dev_kes) {
+        let mut request = Request::new(Operation::Update, RequestPath::from_decoded(path)?);
+        request.token = Some(init.root_token.clone());
+        request.data = into_object(body);
+        Box::pin(server.core.handle(request)).await.result.map_err(failed)?;
+    }
     store_token(args, init.root_token.expose());
     say("==> Keystead server started! Log data will stream in below:\n");
     say(&format!(
@@ -156,12 +172,16 @@ pub async fn cluster(args: &ServerArgs) -> Result<(), CommandError> {
         )));
     }
     let dir = tempfile::Builder::new().prefix("keystead-dev-").tempdir()?;
-    let mut nodes = spawn(args, dir.path())?;
+    let kes = DevKes::from_args(args)?;
+    let mut nodes = spawn(args, kes.as_ref(), dir.path())?;
     let init = initialize(&mut nodes).await?;
     unseal_all(&nodes, &init.shares).await?;
     wait_for_voters(&nodes, &init.root_token).await?;
+    for (path, body) in DevKes::writes().into_iter().filter(|_| args.dev_kes) {
+        nodes[0].call("POST", &format!("/v1/{path}"), Some(body), Some(&init.root_token)).await?;
+    }
     store_token(args, &init.root_token);
-    say(&report(&nodes, &init, dir.path(), started.elapsed()));
+    say(&report(&nodes, &init, kes.as_ref(), dir.path(), started.elapsed()));
     let watched = tokio::select! {
         reason = stop::wait(false, || ()) => reason.map(drop).map_err(CommandError::from),
         failure = child_ended(&mut nodes) => Err(failure),
@@ -177,7 +197,7 @@ struct ClusterKeys {
     root_token: String,
 }
 
-fn spawn(args: &ServerArgs, dir: &Path) -> Result<Vec<DevNode>, CommandError> {
+fn spawn(args: &ServerArgs, kes: Option<&DevKes>, dir: &Path) -> Result<Vec<DevNode>, CommandError> {
     let first = listen_address(args)?;
     let ip: IpAddr =
         first.local().host.parse().map_err(|_| {
@@ -188,8 +208,10 @@ fn spawn(args: &ServerArgs, dir: &Path) -> Result<Vec<DevNode>, CommandError> {
     let (ca, ca_key) = issue::create_ca("Keystead development CA")?;
     let ca_file = tls.join("ca.pem");
     std::fs::write(&ca_file, &ca)?;
+    let kes_ip = kes.and_then(|kes| kes.addresses[0].local().host.parse().ok()).filter(|other| *other != ip);
+    let ips: Vec<IpAddr> = [ip].into_iter().chain(kes_ip).collect();
     let (cert, key) =
-        issue::issue_certificate(&ca, &ca_key, &["localhost".to_owned()], &[ip], CERTIFICATE_DAYS)?;
+        issue::issue_certificate(&ca, &ca_key, &["localhost".to_owned()], &ips, CERTIFICATE_DAYS)?;
     let (cert_file, key_file) = (tls.join("api.pem"), tls.join("api-key.pem"));
     std::fs::write(&cert_file, cert)?;
     keystead_storage::write_file_durably(&key_file, key.as_bytes(), 0o600)?;
@@ -216,6 +238,9 @@ fn spawn(args: &ServerArgs, dir: &Path) -> Result<Vec<DevNode>, CommandError> {
         config["listener"]["tcp"]["address"] =
             ListenAddress { port: api, ..first.clone() }.to_string().into();
         config["storage"]["raft"]["log_engine"] = args.dev_log_engine.as_str().into();
+        if let Some(kes) = kes {
+            config["listener"]["kes"] = kes.block(n as usize, &cert_file, &key_file);
+        }
         let file = dir.join(format!("{name}.json"));
         std::fs::write(&file, config.to_string())?;
         let log_file = dir.join(format!("{name}.log"));
@@ -374,7 +399,7 @@ async fn wait_for_voters(nodes: &[DevNode], token: &str) -> Result<(), CommandEr
     }
 }
 
-fn report(nodes: &[DevNode], init: &ClusterKeys, dir: &Path, took: Duration) -> String {
+fn report(nodes: &[DevNode], init: &ClusterKeys, kes: Option<&DevKes>, dir: &Path, took: Duration) -> String {
     let mut text = format!(
         "==> Keystead development cluster: {} nodes, ready after {:.1} s\n\n",
         nodes.len(),
@@ -394,6 +419,7 @@ fn report(nodes: &[DevNode], init: &ClusterKeys, dir: &Path, took: Duration) -> 
     text += &format!("    export VAULT_ADDR='{}'\n", nodes[0].api);
     text += &format!("    export VAULT_CACERT='{}'\n", dir.join("tls/ca.pem").display());
     text += &format!("    export VAULT_TOKEN='{}'\n", init.root_token);
+    text.extend(kes.map(|kes| kes.exports(&dir.join("tls/ca.pem"))));
     text += "\nDevelopment mode should NOT be used in production installations! Ctrl-C stops all of it.\n";
     text
 }

@@ -13,14 +13,18 @@ use std::{
 
 use keystead_tls::{ApiTls, ApiTlsFiles, MinVersion};
 use rustix::process::{Resource, getrlimit};
+use tokio::sync::watch;
 
-use super::CommandError;
+use super::{CommandError, tls_source};
 use crate::{
-    api::{ListenerRules, MAX_CONNECTIONS, ResponseHeaders, Socket},
+    api::{
+        self, ListenerRules, MAX_CONNECTIONS, ResponseHeaders, ShutdownOutcome, Socket, VaultApi, kes::KesApi,
+    },
     config::{
-        ListenAddress, ListenerConfig, ListenerTls, ServerConfig, TcpListenerConfig, TlsVersion,
+        ListenAddress, ListenerApi, ListenerConfig, ListenerTls, ServerConfig, TcpListenerConfig, TlsVersion,
         UnixListenerConfig,
     },
+    core::Core,
 };
 
 /// A bound listener of the HTTP API, with its certificate and its settings.
@@ -31,6 +35,7 @@ pub struct Listener {
     pub tls: Option<Arc<ApiTls>>,
     /// Limits of the listener, and its requirements for requests.
     pub rules: Arc<ListenerRules>,
+    api: ListenerApi,
     /// The file of a Unix socket. It is removed when the listener is dropped.
     file: Option<SocketFile>,
 }
@@ -56,6 +61,7 @@ impl Listener {
                 socket: Socket::Tcp(bind(&tcp.address)?),
                 tls: load_tls(tcp.tls.as_ref())?,
                 rules: Arc::new(rules(tcp, server)?),
+                api: tcp.api.clone(),
                 file: None,
             }),
             ListenerConfig::Unix(unix) => {
@@ -69,6 +75,7 @@ impl Listener {
                     socket: Socket::Unix(socket),
                     tls: None,
                     rules: Arc::new(rules),
+                    api: ListenerApi::Vault,
                     file: Some(SocketFile(unix.path.clone())),
                 })
             }
@@ -93,7 +100,11 @@ impl Listener {
         match &self.socket {
             Socket::Tcp(listener) => {
                 let address = listener.local_addr().map(|a| a.to_string()).unwrap_or_default();
-                format!("tcp (addr: \"{address}\", cluster address: \"{cluster_addr}\", tls: \"{tls}\")")
+                let detail = match self.api.mount() {
+                    Some(mount) => format!("mount: \"{mount}\""),
+                    None => format!("cluster address: \"{cluster_addr}\""),
+                };
+                format!("{} (addr: \"{address}\", {detail}, tls: \"{tls}\")", self.api.kind())
             }
             Socket::Unix(_) => {
                 let path = self.file.as_ref().map(|file| file.0.display().to_string());
@@ -102,9 +113,17 @@ impl Listener {
         }
     }
 
-    /// Returns socket, certificate, settings, and a guard that removes the socket file on drop.
-    pub fn into_parts(self) -> (Socket, Option<Arc<ApiTls>>, Arc<ListenerRules>, impl Send) {
-        (self.socket, self.tls, self.rules, self.file)
+    /// Serves the API of the listener until `stop` becomes true. See [`api::serve`].
+    pub async fn serve(self, core: Arc<Core>, stop: watch::Receiver<bool>) -> io::Result<ShutdownOutcome> {
+        let Self { socket, tls, rules, api, file: _file } = self;
+        let tls = tls.as_ref().map(tls_source);
+        match api {
+            ListenerApi::Vault => api::serve(socket, tls, core, rules, VaultApi, stop).await,
+            ListenerApi::Kes(config) => {
+                let front_end = KesApi::new(Arc::clone(&core), config, stop.clone());
+                api::serve(socket, tls, core, rules, front_end, stop).await
+            }
+        }
     }
 }
 

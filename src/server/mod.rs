@@ -14,6 +14,7 @@ pub mod certificate_request;
 mod certificates;
 mod cluster_certificate;
 mod dev;
+mod dev_kes;
 pub mod diagnose;
 mod listeners;
 mod peers_file;
@@ -63,6 +64,10 @@ pub struct ServerArgs {
     pub dev_root_token_id: Option<String>,
     /// API address of the first development node, as `host:port`.
     pub dev_listen_address: Option<String>,
+    /// Whether the development nodes also serve the KES API.
+    pub dev_kes: bool,
+    /// Address of the KES API of the first development node, as `host:port`.
+    pub dev_kes_listen_address: Option<String>,
     /// Whether `~/.vault-token` stays unchanged, instead of containing the root token.
     pub dev_no_store_token: bool,
     /// Stores the root token of a development server for later commands.

@@ -90,7 +90,11 @@ fn listener(listener: &ListenerConfig) -> Value {
                 config["tls_cert_file"] = tls.cert_file.display().to_string().into();
                 config["tls_key_file"] = tls.key_file.display().to_string().into();
             }
-            json!({ "config": config, "type": "tcp" })
+            if let (Some(mount), Some(fields)) = (tcp.api.mount(), config.as_object_mut()) {
+                fields.remove("cluster_address");
+                fields.insert("mount".to_owned(), mount.into());
+            }
+            json!({ "config": config, "type": tcp.api.kind() })
         }
         ListenerConfig::Unix(unix) => {
             json!({ "config": { "address": unix.path.display().to_string() }, "type": "unix" })

@@ -15,7 +15,7 @@ use super::{
     CommandError,
     certificates::Certificates,
     listeners::{Listener, bind},
-    peers_file, pod_labels, sanitized_config, say, service_manager, stop, tls_source,
+    peers_file, pod_labels, sanitized_config, say, service_manager, stop,
 };
 use crate::{
     api,
@@ -227,13 +227,9 @@ impl Server {
         let (stop_tx, stop_rx) = watch::channel(false);
         let mut serving = tokio::task::JoinSet::new();
         let mut loaded = Vec::new();
-        let mut kept = Vec::new();
         for listener in self.listeners {
-            let (socket, tls, rules, keep) = listener.into_parts();
-            loaded.extend(tls.clone());
-            kept.push(keep);
-            let tls = tls.as_ref().map(tls_source);
-            serving.spawn(api::serve(socket, tls, self.core.clone(), rules, api::VaultApi, stop_rx.clone()));
+            loaded.extend(listener.tls.clone());
+            serving.spawn(listener.serve(self.core.clone(), stop_rx.clone()));
         }
         let certificates = Arc::new(parking_lot::Mutex::new(Certificates::new(loaded)));
         let watching =
@@ -267,7 +263,6 @@ impl Server {
                 serving.shutdown().await;
             }
         }
-        drop(kept);
         self.core.flush_audit().await;
         if !is_leaderless(&self.node) {
             // Only the leader can store the last hashes.

@@ -1,7 +1,10 @@
 //! Checks that come before authentication: the `Host` header, the client's address and its rate
 //! limit quota.
 
-use std::{net::SocketAddr, sync::Arc};
+use std::{
+    net::SocketAddr,
+    sync::{Arc, OnceLock},
+};
 
 use http::{HeaderMap, HeaderName, HeaderValue, Version, header, request::Parts};
 use keystead_limits::LogRateLimiter;
@@ -21,14 +24,29 @@ pub(super) struct ClientInfo {
     pub address_text: String,
     /// The TLS certificate chain that the client has sent, as concatenated DER, not yet verified.
     pub certificates: Option<Vec<u8>>,
+    /// See [`client_key_hash`].
+    key_hash: OnceLock<Option<String>>,
 }
 
 impl ClientInfo {
     /// Creates the record for a connection with this peer address and TLS certificate chain.
     pub fn new(address: Option<SocketAddr>, certificates: Option<Vec<u8>>) -> Self {
         let address_text = address.map_or_else(|| "@".to_owned(), |address| address.to_string());
-        Self { address, address_text, certificates }
+        Self { address, address_text, certificates, key_hash: OnceLock::new() }
     }
+}
+
+/// Returns the SHA-256 of the public key in the client's TLS certificate, in hexadecimal.
+///
+/// The client has proved that it has the private key. `None` if it has sent no certificate.
+pub(in crate::api) fn client_key_hash(head: &Parts) -> Option<&str> {
+    let client = head.extensions.get::<Arc<ClientInfo>>()?;
+    client.key_hash.get_or_init(|| keystead_tls::kes::identity_of(client.certificates.as_ref()?)).as_deref()
+}
+
+/// Returns the address and port of the peer of a request's connection.
+pub(in crate::api) fn peer_address(head: &Parts) -> &str {
+    head.extensions.get::<Arc<ClientInfo>>().map_or("", |client| &client.address_text)
 }
 
 /// Refuses an HTTP/1.1 request that does not have exactly one `Host` header.

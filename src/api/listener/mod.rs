@@ -38,11 +38,15 @@ use self::{
     send_buffer::SendBuffer,
     timeout_io::{ConnectionActivity, TimeoutIo},
 };
+pub(super) use self::{
+    access_limits::{client_key_hash, peer_address},
+    memory::zeroizing_bytes,
+    upload::stream,
+};
 pub use self::{
     front_end::{FrontEnd, VaultRequest},
     rules::{ListenerRules, MAX_CONNECTIONS, ResponseHeaders},
 };
-pub(super) use self::{memory::zeroizing_bytes, upload::stream};
 use crate::{config::HttpTimeouts, core::Core};
 use axum::body::Body;
 use http::{HeaderValue, header};
@@ -138,13 +142,24 @@ pub async fn serve(
     core: Arc<Core>,
     rules: Arc<ListenerRules>,
     front_end: impl FrontEnd,
+    shutdown: watch::Receiver<bool>,
+) -> io::Result<ShutdownOutcome> {
+    let state = ListenerState::new(core, Arc::clone(&rules), front_end);
+    let handler: Handler = Arc::new(move |request| Box::pin(answer(Arc::clone(&state), request)));
+    serve_handler(socket, tls, rules, handler, shutdown).await
+}
+
+/// Like [`serve`], but without a vault and the layers. Only the limits of connections apply.
+pub(super) async fn serve_handler(
+    socket: Socket,
+    tls: Option<TlsSource>,
+    rules: Arc<ListenerRules>,
+    handler: Handler,
     mut shutdown: watch::Receiver<bool>,
 ) -> io::Result<ShutdownOutcome> {
     let acceptor = Acceptor::new(socket)?;
     let timeouts = rules.timeouts;
-    let limits = Arc::new(ConnectionLimits::new(Arc::clone(&rules)));
-    let state = ListenerState::new(core, rules, front_end);
-    let handler: Handler = Arc::new(move |request| Box::pin(answer(Arc::clone(&state), request)));
+    let limits = Arc::new(ConnectionLimits::new(rules));
     let mut connections = JoinSet::new();
     let stop = shutdown.clone();
     let mut stopped = pin!(stopped(&mut shutdown));
@@ -259,7 +274,7 @@ impl ConnectionLimits {
 }
 
 /// Returns the response to a request.
-type Handler = Arc<
+pub(super) type Handler = Arc<
     dyn Fn(axum::extract::Request) -> Pin<Box<dyn Future<Output = http::Response<Body>> + Send>>
         + Send
         + Sync,

@@ -8,7 +8,7 @@ use crate::logical::{ApiError, HandlerResult, HealthState, KeyErrorCode, Logical
 pub fn status(result: &HandlerResult) -> StatusCode {
     match result {
         Ok(answer) => of_answer(answer),
-        Err(error) => of_error(error),
+        Err(error) => error_status(error),
     }
 }
 
@@ -40,7 +40,8 @@ fn of_answer(answer: &ResponseBody) -> StatusCode {
     }
 }
 
-fn of_error(error: &ApiError) -> StatusCode {
+/// Returns the HTTP status code for an error.
+pub fn error_status(error: &ApiError) -> StatusCode {
     match error {
         ApiError::Invalid(_) | ApiError::Malformed | ApiError::Refused(_) => StatusCode::BAD_REQUEST,
         ApiError::InvalidToken | ApiError::PermissionDenied | ApiError::Forbidden(_) => StatusCode::FORBIDDEN,

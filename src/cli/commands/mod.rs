@@ -31,7 +31,7 @@ use super::Command;
 
 /// Returns all commands. A group comes before its subcommands.
 pub fn all() -> impl Iterator<Item = &'static Command> {
-    let families: [&'static [Command]; 23] = [
+    let families = [
         audit::COMMANDS,
         auth::COMMANDS,
         completion::COMMANDS,

@@ -37,6 +37,8 @@ pub const COMMANDS: &[Command] = &[Command {
             Kind::Text,
             "Address to listen on (VAULT_DEV_LISTEN_ADDRESS); 127.0.0.1:8200 by default.",
         ),
+        Flag::new("dev-kes", Kind::Bool, "Also serve the KES API, and print the variables that MinIO needs."),
+        Flag::new("dev-kes-listen-address", Kind::Text, "Address of the KES API; 127.0.0.1:7373 by default."),
         Flag::new("dev-no-store-token", Kind::Bool, "Do not store the root token in ~/.vault-token."),
     ],
     calls_api: false,
@@ -66,13 +68,15 @@ fn parse(invocation: &mut Invocation<'_, '_>) -> Result<ServerArgs, i32> {
     };
     let args = ServerArgs {
         config: flags.list("config").into_iter().map(PathBuf::from).collect(),
-        // As in Vault, `-dev-tls` implies `-dev`.
-        dev: flags.bool("dev") || flags.bool("dev-tls"),
+        // As in Vault, a flag such as `-dev-tls` implies `-dev`.
+        dev: flags.bool("dev") || flags.bool("dev-tls") || flags.bool("dev-kes"),
         dev_nodes: u32::try_from(dev_nodes).unwrap_or(0),
         dev_log_engine,
         dev_tls: flags.bool("dev-tls"),
         dev_root_token_id: text("dev-root-token-id", "DEV_ROOT_TOKEN_ID"),
         dev_listen_address: text("dev-listen-address", "DEV_LISTEN_ADDRESS"),
+        dev_kes: flags.bool("dev-kes"),
+        dev_kes_listen_address: flags.text("dev-kes-listen-address").map(str::to_owned),
         dev_no_store_token: flags.bool("dev-no-store-token"),
         store_token,
         log_level: text("log-level", "LOG_LEVEL"),

@@ -19,10 +19,11 @@ const DAY: i64 = 86_400;
 /// Checks the certificates of the listeners and the CA certificates of `retry_join`.
 pub(super) fn check(config: &ServerConfig) -> Check {
     let mut checks = Vec::new();
-    for tls in tcp_listeners(config).filter_map(|listener| listener.tls.as_ref()) {
+    for (api, tls) in tcp_listeners(config).filter_map(|tcp| Some((&tcp.api, tcp.tls.as_ref()?))) {
         checks.push(pair(tls));
         if let Ok(certificates) = read(&tls.cert_file) {
-            let about = certificates.first();
+            // Only the Vault API is reached at `api_addr`.
+            let about = certificates.first().filter(|_| *api == crate::config::ListenerApi::Vault);
             checks.extend(certificates.iter().map(|certificate| expiry(certificate, &tls.cert_file)));
             checks.extend(
                 about.zip(config.api_addr.as_deref()).map(|(about, api_addr)| names(about, api_addr)),
