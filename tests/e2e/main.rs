@@ -14,6 +14,7 @@ mod clients;
 mod cluster;
 mod hostile;
 mod keys;
+mod object_stores;
 mod operations;
 mod seal;
 mod security;

@@ -1,0 +1,1 @@
+//! Object stores that use the vault directly: the KES API, and the key API of MinIO and RustFS.
