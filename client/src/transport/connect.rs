@@ -9,8 +9,9 @@ use std::{
 };
 
 use ::http::{Request, Uri, header};
-use axum::body::Body;
+use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use http_body_util::Empty;
 use hyper::client::conn::http1;
 use hyper_util::{
     client::{
@@ -170,7 +171,7 @@ async fn open_tunnel(
         if let Some(authorization) = proxy.basic_auth() {
             request = request.header(header::PROXY_AUTHORIZATION, authorization);
         }
-        let request = request.body(Body::empty()).expect("an authority is a valid target and header");
+        let request = request.body(Empty::<Bytes>::new()).expect("an authority is a valid target and header");
         let response = sender.send_request(request).await?;
         if !response.status().is_success() {
             return Ok(Err(Failure::ProxyRefused { proxy: proxy.uri().clone(), status: response.status() }));

@@ -12,11 +12,10 @@ use std::{
 };
 
 use ::http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, Uri, header};
-use axum::body::Body;
 use bytes::Bytes;
-use futures_util::stream;
-use http_body_util::{BodyExt, LengthLimitError, Limited};
-use hyper::body::Incoming;
+use futures_util::{TryStreamExt, stream};
+use http_body_util::{BodyExt, Full, LengthLimitError, Limited, StreamBody, combinators::UnsyncBoxBody};
+use hyper::body::{Frame, Incoming};
 use hyper_util::{client::legacy, rt::TokioExecutor};
 
 use super::{
@@ -30,6 +29,8 @@ const MAX_IDLE_AGE: Duration = Duration::from_secs(30);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Size of the pieces in which a file is sent.
 const UPLOAD_CHUNK_BYTES: usize = 256 << 10;
+
+type Body = UnsyncBoxBody<Bytes, io::Error>;
 
 /// A complete HTTP response with any status.
 #[derive(Debug, Clone)]
@@ -338,7 +339,9 @@ impl Payload<'_> {
     /// The body from its beginning, and the length of a file.
     fn open(&self) -> io::Result<(Body, Option<u64>)> {
         let (path, progress) = match self {
-            Self::Bytes(bytes) => return Ok((Body::from(bytes.clone()), None)),
+            Self::Bytes(bytes) => {
+                return Ok((Body::new(Full::new(bytes.clone()).map_err(io::Error::other)), None));
+            }
             Self::File { path, progress } => (path, progress.clone()),
         };
         let file = File::open(path)?;
@@ -354,7 +357,7 @@ impl Payload<'_> {
             })();
             std::future::ready(chunk)
         });
-        Ok((Body::from_stream(chunks), Some(length)))
+        Ok((Body::new(StreamBody::new(chunks.map_ok(Frame::data))), Some(length)))
     }
 }
 
