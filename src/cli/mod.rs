@@ -16,7 +16,6 @@ mod commands;
 mod confirm;
 mod data;
 mod duration;
-mod environment;
 mod flags;
 mod help;
 mod output;
@@ -30,6 +29,8 @@ mod token_helper;
 mod ui;
 
 use std::ffi::OsString;
+
+use keystead_client::environment;
 
 use self::{
     environment::Environment,

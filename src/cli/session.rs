@@ -57,7 +57,7 @@ impl Session {
         let (flags, environment) = (&invocation.flags, invocation.environment);
         let settings = ConnectionSettings { flags, environment };
         let address = settings.address().unwrap_or(DEFAULT_ADDRESS).to_owned();
-        let mut addresses = addresses(&address)?.into_iter();
+        let mut addresses = Address::parse_list(&address).map_err(|error| error.to_string())?.into_iter();
         let first = addresses.next().ok_or("the list of addresses is empty")?;
         let mut config = ClientConfig::new(first);
         config.further_addresses = addresses.collect();
@@ -66,7 +66,7 @@ impl Session {
         config.headers = settings.headers()?;
         config.timeout = settings.timeout()?;
         config.follow_redirects = !settings.bool("disable-redirects", "DISABLE_REDIRECTS")?;
-        config.proxies = Arc::new(settings.proxies()?);
+        config.proxies = Arc::new(environment.proxies()?);
         config.tls_server_name = settings.text("tls-server-name", "TLS_SERVER_NAME").map(str::to_owned);
         let tls = settings.tls()?;
         if config.addresses().any(|address| address.scheme() == Scheme::Https) {
@@ -398,12 +398,6 @@ impl Session {
 fn is_temporary(status: StatusCode) -> bool {
     status == StatusCode::PRECONDITION_FAILED
         || status.is_server_error() && status != StatusCode::NOT_IMPLEMENTED
-}
-
-/// Parses a list of addresses that are separated by commas.
-fn addresses(list: &str) -> Result<Vec<Address>, String> {
-    let parts = list.split(',').map(str::trim).filter(|part| !part.is_empty());
-    parts.map(|part| Address::parse(part).map_err(|error| error.to_string())).collect()
 }
 
 /// Converts a text to a request body whose memory is zeroized when the HTTP client drops it.

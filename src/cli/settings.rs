@@ -7,7 +7,6 @@ use http::{HeaderName, HeaderValue};
 use keystead_tls::ClientTls;
 
 use super::{Flag, Kind, ParsedFlags, duration::GoDuration, environment::Environment, flags};
-use crate::client::ProxySettings;
 
 /// Flags of all commands that call the API.
 pub const HTTP_FLAGS: &[Flag] = &[
@@ -169,19 +168,6 @@ impl<'a> ConnectionSettings<'a> {
             headers.push((name, HeaderValue::from_static("true")));
         }
         Ok(headers)
-    }
-
-    /// Returns the HTTP proxy that the environment variables name.
-    /// `VAULT_PROXY_ADDR` has priority, then `VAULT_HTTP_PROXY`, then `HTTPS_PROXY` and so on.
-    pub(super) fn proxies(&self) -> Result<ProxySettings, String> {
-        for name in ["PROXY_ADDR", "HTTP_PROXY"] {
-            if let Some(url) = self.environment.non_empty(name) {
-                return ProxySettings::single(url).map_err(|why| {
-                    format!("could not parse {}: {why}", self.environment.variable_name(name))
-                });
-            }
-        }
-        Ok(ProxySettings::from_variables(|name| self.environment.variable(name)))
     }
 
     /// Returns the TLS settings of the client.

@@ -83,6 +83,14 @@ impl Address {
         Ok(Address { scheme, authority, base_path: escape_path(path.trim_end_matches('/')) })
     }
 
+    /// Parses URLs that are separated by commas. Empty entries are ignored.
+    ///
+    /// # Errors
+    /// As [`parse`](Self::parse).
+    pub fn parse_list(list: &str) -> Result<Vec<Address>, AddressError> {
+        list.split(',').filter(|part| !part.trim().is_empty()).map(Address::parse).collect()
+    }
+
     /// Returns the scheme of the URL.
     pub fn scheme(&self) -> Scheme {
         self.scheme

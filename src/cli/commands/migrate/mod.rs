@@ -237,7 +237,7 @@ fn open_source(invocation: &mut Invocation<'_, '_>) -> Result<Client, i32> {
         config.namespace = settings.namespace();
         config.timeout = settings.timeout()?;
         config.max_response_bytes = MAX_LISTING_BYTES;
-        config.proxies = settings.proxies()?.into();
+        config.proxies = settings.environment.proxies()?.into();
         if config.address.scheme() == Scheme::Https {
             let ca_file = invocation.flags.text("from-ca-cert").map(Into::into);
             let tls = ClientTls { ca_file, ..ClientTls::default() };

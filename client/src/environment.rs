@@ -1,15 +1,17 @@
-//! Environment variables and the home directory, as a command sees them.
+//! Environment variables and the home directory, as a client sees them.
 
 use std::collections::HashMap;
 use std::ffi::{OsStr, OsString};
 use std::path::PathBuf;
+
+use crate::transport::ProxySettings;
 
 /// Prefixes of environment variables, by priority.
 /// Those of Vault and OpenBao work, too, so that existing shell profiles do. As in OpenBao, `BAO_`
 /// overrides `VAULT_`.
 const PREFIXES: [&str; 3] = ["KEYSTEAD_", "BAO_", "VAULT_"];
 
-/// The environment variables of a command. Tests create their own.
+/// A set of environment variables: those of the process, or others for a test.
 #[derive(Clone, Default)]
 pub struct Environment {
     variables: HashMap<OsString, OsString>,
@@ -47,6 +49,21 @@ impl Environment {
         set.next().unwrap_or_else(|| format!("VAULT_{name}"))
     }
 
+    /// Returns the HTTP proxies that the variables name.
+    /// `VAULT_PROXY_ADDR` has priority, then `VAULT_HTTP_PROXY`, then `HTTPS_PROXY` and so on.
+    ///
+    /// # Errors
+    /// A message about an invalid variable.
+    pub fn proxies(&self) -> Result<ProxySettings, String> {
+        for name in ["PROXY_ADDR", "HTTP_PROXY"] {
+            if let Some(url) = self.non_empty(name) {
+                return ProxySettings::single(url)
+                    .map_err(|why| format!("could not parse {}: {why}", self.variable_name(name)));
+            }
+        }
+        Ok(ProxySettings::from_variables(|name| self.variable(name)))
+    }
+
     /// Home directory of the user (`HOME`).
     pub fn home(&self) -> Option<PathBuf> {
         let home = self.variables.get(OsStr::new("HOME")).filter(|home| !home.is_empty());
@@ -54,7 +71,7 @@ impl Environment {
     }
 
     /// Returns the environment with an additional variable.
-    #[cfg(test)]
+    #[must_use]
     pub fn with(mut self, name: &str, value: impl Into<OsString>) -> Environment {
         self.variables.insert(name.into(), value.into());
         self
