@@ -1,5 +1,5 @@
-//! HTTP/1.1 client for the Vault API, used by the command line, by nodes that join a cluster,
-//! and by seals.
+//! HTTP/1.1 client for the Vault API, used by the typed [`Client`](crate::Client), by the command
+//! line, and by seals.
 //!
 //! [`Client`] sends requests as its [`ClientConfig`] says and returns an [`HttpResponse`] or
 //! a [`ClientError`]. It does not interpret bodies. Connections come from `hyper-util`. This module

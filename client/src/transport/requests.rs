@@ -134,6 +134,22 @@ impl Client {
         self.in_time(&method, &self.url(path_and_query), response).await
     }
 
+    /// Sends a request to one address only. Otherwise it is like [`request`](Self::request).
+    pub(crate) async fn request_at(
+        &self,
+        address: &Address,
+        method: &Method,
+        path_and_query: &str,
+        body: Bytes,
+        headers: &[(HeaderName, HeaderValue)],
+    ) -> Result<HttpResponse, ClientError> {
+        let response = async {
+            let open = self.send(address, method, path_and_query, &Payload::Bytes(body), headers).await?;
+            self.read(method, open).await
+        };
+        self.in_time(method, &format!("{address}{path_and_query}"), response).await
+    }
+
     /// Sends a request to the address that answered last, then to the others in turn, until one
     /// answers.
     async fn try_addresses(
