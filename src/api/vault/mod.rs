@@ -35,6 +35,8 @@ use crate::{
 const LONG_PARSE_BYTES: usize = 256 << 10;
 /// A response repeats this header of its request.
 const NAMESPACE: HeaderName = HeaderName::from_static("x-vault-namespace");
+/// Says why a key was refused, because Vault's API has the same status for all reasons.
+const ERROR_CODE: HeaderName = HeaderName::from_static(keystead_client::ERROR_HEADER);
 
 /// The front end for the Vault HTTP API: `/v1/`, and the paths for health checks and metrics.
 pub struct VaultApi;
@@ -109,6 +111,7 @@ fn error_response(error: ApiError) -> http::Response<Body> {
 fn into_http(response: Response) -> http::Response<Body> {
     let status = status::status(&response.result);
     let retry_after = response.result.as_ref().err().and_then(status::retry_after_s);
+    let error_code = response.result.as_ref().err().and_then(status::error_code);
     let location = match &response.result {
         Ok(ResponseBody::Redirect { location }) => HeaderValue::from_str(location).ok(),
         _ => None,
@@ -140,6 +143,7 @@ fn into_http(response: Response) -> http::Response<Body> {
     );
     set(header::RETRY_AFTER, retry_after.map(HeaderValue::from));
     set(header::LOCATION, location);
+    set(ERROR_CODE, error_code.map(HeaderValue::from_static));
     if let Some(pieces) = download {
         set(header::CONTENT_DISPOSITION, Some(HeaderValue::from_static("attachment")));
         *out.body_mut() = Body::from_stream(stream(pieces));

@@ -102,3 +102,17 @@ pub fn retry_after_s(error: &ApiError) -> Option<u32> {
         _ => None,
     }
 }
+
+/// Returns the value of the `X-Keystead-Error` header. `None` if the response has none.
+pub fn error_code(error: &ApiError) -> Option<&'static str> {
+    let ApiError::Key(code, _) = error else { return None };
+    Some(match code {
+        KeyErrorCode::NotFound => "key-not-found",
+        KeyErrorCode::Exists => "key-exists",
+        KeyErrorCode::Disabled => "key-disabled",
+        KeyErrorCode::PendingDeletion => "key-pending-deletion",
+        KeyErrorCode::InvalidCiphertext => "invalid-ciphertext",
+        KeyErrorCode::WrongUsage => "wrong-key-usage",
+        KeyErrorCode::Unavailable => "key-unavailable",
+    })
+}
