@@ -7,7 +7,6 @@ use std::{
 
 use chrono::DateTime;
 use serde::{Deserialize, Deserializer, Serialize, de};
-use serde_json::json;
 
 use crate::{Client, Error, cluster::Request};
 
@@ -26,7 +25,7 @@ pub struct KeyOptions {
     pub aliases: Vec<String>,
     /// Names and values for people and programs.
     pub tags: BTreeMap<String, String>,
-    /// Whether the key may be deleted.
+    /// Whether the key may be destroyed at once, or after less than 7 days.
     pub deletion_allowed: bool,
     /// The HSM that holds the key, by its name in the server's configuration.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -58,7 +57,7 @@ pub struct KeyMetadata {
     pub latest_version: u32,
     /// The oldest version that decrypts.
     pub min_decryption_version: u32,
-    /// Whether the key may be deleted.
+    /// Whether the key may be destroyed at once, or after less than 7 days.
     pub deletion_allowed: bool,
     /// When the key was created.
     #[serde(deserialize_with = "time")]
@@ -153,10 +152,11 @@ impl Client {
 
     /// Disables a key now, and destroys it after a time, which is rounded down to seconds.
     ///
-    /// All ciphertexts of the key are lost then.
+    /// All ciphertexts of the key are lost then. A time below 7 days needs
+    /// [`KeyOptions::deletion_allowed`].
     pub async fn schedule_key_deletion(&self, key: &str, after: Duration) -> Result<KeyMetadata, Error> {
-        let fields = json!({ "after": format!("{}s", after.as_secs()) });
-        self.send(self.change_key(key, "schedule-deletion")?.json(&fields)?).await?.data()
+        let request = Request::delete(self.key_path("keys", key)? + "/scheduled");
+        self.send(request.query("after", &format!("{}s", after.as_secs()))).await?.data()
     }
 
     /// Cancels the deletion of a key. The key stays disabled.
