@@ -5,4 +5,5 @@ mod compat;
 mod hvac;
 mod minio_guide;
 mod proxy;
+mod rust;
 mod vaultrs;
