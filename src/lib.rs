@@ -5,7 +5,7 @@
 //! 2. [`framework`], [`engines`] and [`auth`]: endpoints and their records.
 //! 3. [`core`]: the request pipeline. [`api`]: HTTP.
 //! 4. [`node`]: init, unseal and join. [`server`]: the process.
-//! 5. [`config`], [`client`] and [`cli`].
+//! 5. [`config`] and [`cli`]. [`client`] is the HTTP layer of the crate `keystead-client`.
 //!
 //! Replication and storage are crates of their own; see `docs/design.md`.//!
 //! The binary calls only [`cli::main`]. The other public items are for the end-to-end tests.

@@ -77,3 +77,8 @@ pub use keys::{KeyMetadata, KeyOptions, KeyState};
 pub use keystead_tls::ClientTls;
 pub use kv::{Kv, Versioned};
 pub use secret::{Plaintext, SecretString};
+
+/// Makes `cargo test --doc` compile the example of the README.
+#[cfg(doctest)]
+#[doc = include_str!("../README.md")]
+struct Readme;
