@@ -26,8 +26,8 @@ use crate::{
         Operation::{Delete, List, Read, Update},
         Request, RequestPath, ResponseBody, json,
     },
-    policy::kes::KesPolicy,
-    secret::SecretBytes,
+    policy::kes::{KesPolicy, is_valid_name},
+    secret::{SecretBytes, fill_random},
 };
 
 /// The version of a key that computes its HMACs.
@@ -155,9 +155,16 @@ impl Backend for KesApi {
     }
 
     async fn import_key(&self, call: Call, key: SecretBytes, cipher: Cipher) -> KesResult<()> {
-        let fields =
-            [("key", base64(&key)), ("cipher", cipher.name().into()), (CREATED_BY, call.identity()?.into())];
-        self.run(call, json::object(fields)).await.map(drop)
+        // As in KES, an imported key gets a random HMAC key.
+        let mut hmac_key = SecretBytes::from(vec![0; 32]);
+        fill_random(hmac_key.as_mut());
+        let fields = json::object([
+            ("key", base64(&key)),
+            ("hmac_key", base64(&hmac_key)),
+            ("cipher", cipher.name().into()),
+            (CREATED_BY, call.identity()?.into()),
+        ]);
+        self.run(call, fields).await.map(drop)
     }
 
     async fn describe_key(&self, call: Call) -> KesResult<KeyInfo> {
@@ -191,6 +198,7 @@ impl Backend for KesApi {
 
     async fn decrypt(&self, call: Call, ciphertext: &[u8], context: &[u8]) -> KesResult<SecretBytes> {
         let ciphertext = match str::from_utf8(ciphertext) {
+            Ok("") => return Err(KesError::NOT_AUTHENTIC),
             Ok(text) if text.starts_with("vault:v") => text.into(),
             _ => base64(ciphertext),
         };
@@ -204,7 +212,10 @@ impl Backend for KesApi {
     }
 
     async fn list(&self, call: Call, _: Listing) -> KesResult<Vec<String>> {
-        Ok(self.run(call, Map::new()).await?.strings("keys"))
+        let mut names = self.run(call, Map::new()).await?.strings("keys");
+        // Transit permits more names, whose keys a client of KES could not use.
+        names.retain(|name| is_valid_name(name));
+        Ok(names)
     }
 
     async fn policy(&self, call: Call) -> KesResult<PolicyInfo> {

@@ -12,6 +12,7 @@ mod config;
 mod encrypt;
 mod hsm;
 mod import;
+mod kes;
 mod keys;
 mod life_cycle;
 mod sign;
@@ -46,6 +47,7 @@ static DESCRIPTION: LazyLock<Description> = LazyLock::new(|| Description {
         .into_iter()
         .map(|route| route.aliases(store::own_name))
         .chain(other_routes())
+        .chain(kes::routes())
         .collect(),
 });
 
