@@ -63,6 +63,27 @@ fn tcp(config: &ServerConfig) -> &TcpListenerConfig {
     }
 }
 
+#[test]
+fn kes_listener_has_its_own_defaults_and_restrictions() {
+    let kes = |lines: &str| {
+        with_top(&format!("listener \"kes\" {{\ntls_cert_file = \"c\"\ntls_key_file = \"k\"\n{lines}\n}}"))
+    };
+    let loaded = config(&kes(&format!("admin_identity = \"{}\"\nmount = \"/a/b\"", "AB".repeat(32))));
+    let ListenerConfig::Tcp(listener) = &loaded.listeners[1] else { panic!("it has no port") };
+    let expected = KesListenerConfig { admin_identity: Some("ab".repeat(32)), mount: "a/b/".to_owned() };
+    assert_eq!((&listener.api, listener.address.port), (&ListenerApi::Kes(expected), 7373));
+    assert_eq!(loaded.cluster_listener().unwrap().address.port, 8200);
+    for (line, message) in [
+        ("tls_disable = true", "certificate is its identity"),
+        ("admin_identity = \"kes:v1:AGaV\"", "not an API key"),
+        ("mount = \"transit/../sys\"", "path of a transit engine"),
+        ("require_request_header = true", "is not supported"),
+        ("address = \"127.0.0.1:8200\"", "is used twice"),
+    ] {
+        assert!(error(&kes(line)).contains(message), "{line}: {}", error(&kes(line)));
+    }
+}
+
 const THREE_NODE: &str = r#"
 # Stock Vault, node 1 of 3
 storage "raft" {

@@ -1,1 +1,6 @@
 //! Object stores that use the vault directly: the KES API, and the key API of MinIO and RustFS.
+
+mod kes_access;
+mod kes_api;
+mod kes_cluster;
+mod minio;
