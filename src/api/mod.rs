@@ -4,12 +4,15 @@
 //! - A [`listener::FrontEnd`] is one HTTP API. It translates requests for
 //!   [`Core`](crate::core::Core), and renders the responses. [`VaultApi`] in `vault` is the front end
 //!   for Vault's clients, and [`kes`] has the one for MinIO's Key Encryption Service.
+//!   [`MinioApi`] in `minio` answers `mc` and the key endpoints of RustFS.
 
 pub mod kes;
 mod listener;
+mod minio;
 mod vault;
 
 pub use self::{
     listener::{ListenerRules, MAX_CONNECTIONS, ResponseHeaders, ShutdownOutcome, Socket, TlsSource, serve},
+    minio::MinioApi,
     vault::{SNAPSHOT_ROOT_HEADER, VaultApi},
 };

@@ -9,7 +9,7 @@ use super::{
 };
 
 /// The labels of all `listener` blocks.
-pub(super) const LABELS: &[&str] = &["tcp", "unix", "kes"];
+pub(super) const LABELS: &[&str] = &["tcp", "unix", "kes", "minio"];
 /// The transit mount of a listener without the setting `mount`.
 pub const DEFAULT_TRANSIT_MOUNT: &str = "transit/";
 
@@ -20,6 +20,11 @@ pub enum ListenerApi {
     Vault,
     /// `listener "kes"`: the API of MinIO's Key Encryption Service.
     Kes(KesListenerConfig),
+    /// `listener "minio"`: the key APIs of MinIO and RustFS.
+    Minio {
+        /// The path of the transit mount with the keys, with a final slash.
+        mount: String,
+    },
 }
 
 /// The settings that only a `listener "kes"` has.
@@ -33,6 +38,9 @@ pub struct KesListenerConfig {
 
 /// The keys of the block `listener "kes"` that a `listener "tcp"` does not have.
 pub(super) const KES_KEYS: Keys = &[("admin_identity", Supported), ("mount", Supported)];
+
+/// The keys of the block `listener "minio"` that a `listener "tcp"` does not have.
+const MINIO_KEYS: Keys = &[("mount", Supported)];
 
 /// The keys of a `listener "tcp"` that have no meaning for other APIs.
 pub(super) const VAULT_ONLY_KEYS: Keys = &[
@@ -48,6 +56,7 @@ impl ListenerApi {
         match self {
             Self::Vault => "tcp",
             Self::Kes(_) => "kes",
+            Self::Minio { .. } => "minio",
         }
     }
 
@@ -57,6 +66,7 @@ impl ListenerApi {
         match self {
             Self::Vault => None,
             Self::Kes(kes) => Some(&kes.mount),
+            Self::Minio { mount } => Some(mount),
         }
     }
 
@@ -64,6 +74,7 @@ impl ListenerApi {
     pub(super) fn defaults(label: &str) -> (&'static [Keys], u16) {
         match label {
             "kes" => (&[KES_KEYS, VAULT_ONLY_KEYS], 7373),
+            "minio" => (&[MINIO_KEYS, VAULT_ONLY_KEYS], 9000),
             _ => (&[], 8200),
         }
     }
@@ -72,6 +83,7 @@ impl ListenerApi {
     pub(super) fn read(label: &str, section: &Section<'_>) -> Result<Self, ConfigError> {
         match label {
             "kes" => read_kes(section).map(Self::Kes),
+            "minio" => read_mount(section).map(|mount| Self::Minio { mount }),
             _ => Ok(Self::Vault),
         }
     }

@@ -10,6 +10,8 @@ use bincode::{Decode, Encode};
 pub enum Credential {
     /// The TLS certificate of a client of the KES API.
     Kes(KesCredential),
+    /// The signature of a client of the MinIO API.
+    SigV4(SigV4Credential),
 }
 
 /// A client of the KES API, and what it asked for.
@@ -23,4 +25,19 @@ pub struct KesCredential {
     pub mount: String,
     /// The decoded path of the KES request, such as `/v1/key/generate/NAME`. Policies match it.
     pub api_path: String,
+}
+
+/// An AWS Signature Version 4 that is not verified yet.
+#[derive(Clone, Encode, Decode)]
+pub struct SigV4Credential {
+    /// The id of the access key that the client names.
+    pub access_key: String,
+    /// Date, region and service, from which the signing key is derived.
+    pub scope: String,
+    /// The text that the signature must cover. The front end has computed it from the request.
+    pub string_to_sign: String,
+    /// The HMAC that the client has sent.
+    pub signature: [u8; 32],
+    /// The path of the listener's transit mount, with a final slash.
+    pub mount: String,
 }

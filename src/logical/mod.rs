@@ -20,7 +20,7 @@ pub mod time;
 mod timestamp;
 pub mod uuid;
 
-pub use self::credential::{Credential, KesCredential};
+pub use self::credential::{Credential, KesCredential, SigV4Credential};
 #[cfg(test)]
 pub use self::path::{MAX_PATH_BYTES, MAX_PATH_SEGMENTS, MAX_SEGMENT_BYTES};
 pub use self::{

@@ -18,7 +18,8 @@ use tokio::sync::watch;
 use super::{CommandError, tls_source};
 use crate::{
     api::{
-        self, ListenerRules, MAX_CONNECTIONS, ResponseHeaders, ShutdownOutcome, Socket, VaultApi, kes::KesApi,
+        self, ListenerRules, MAX_CONNECTIONS, MinioApi, ResponseHeaders, ShutdownOutcome, Socket, VaultApi,
+        kes::KesApi,
     },
     config::{
         ListenAddress, ListenerApi, ListenerConfig, ListenerTls, ServerConfig, TcpListenerConfig, TlsVersion,
@@ -122,6 +123,9 @@ impl Listener {
             ListenerApi::Kes(config) => {
                 let front_end = KesApi::new(Arc::clone(&core), config, stop.clone());
                 api::serve(socket, tls, core, rules, front_end, stop).await
+            }
+            ListenerApi::Minio { mount } => {
+                api::serve(socket, tls, core, rules, MinioApi::new(&mount), stop).await
             }
         }
     }

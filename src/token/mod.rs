@@ -13,6 +13,7 @@
 //! auth method exist. So a single small write revokes any number of tokens, on every node as soon
 //! as it is acknowledged. Their remaining records are deleted in the background.
 
+pub(crate) mod access_key;
 mod batch;
 mod cache;
 mod create;

@@ -3,6 +3,7 @@
 //! To add a command, add a [`Command`] to the `COMMANDS` of its group. For a new group, create a
 //! module and list its `COMMANDS` in [`all`].
 
+mod access_key;
 mod audit;
 mod auth;
 pub mod completion;
@@ -32,6 +33,7 @@ use super::Command;
 /// Returns all commands. A group comes before its subcommands.
 pub fn all() -> impl Iterator<Item = &'static Command> {
     let families = [
+        access_key::COMMANDS,
         audit::COMMANDS,
         auth::COMMANDS,
         completion::COMMANDS,

@@ -4,10 +4,11 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use super::UncheckedCall;
 use crate::{
+    barrier::MountId,
     logical::{ApiError, Credential, KesCredential, segments},
     policy::kes::{DESCRIBE_SELF, IDENTITIES, POLICIES, StoredIdentity, StoredPolicy},
     state::{Cacheable, Transaction},
-    token::TokenRecord,
+    token::{TokenRecord, access_key},
 };
 
 impl UncheckedCall<'_> {
@@ -21,6 +22,10 @@ impl UncheckedCall<'_> {
     ) -> Result<TokenRecord, ApiError> {
         match credential {
             Credential::Kes(kes) => self.check_kes_identity(kes, txn),
+            Credential::SigV4(signed) => {
+                let record = access_key::authenticate(signed, &self.request.client_address, txn)?;
+                self.transit_mount(&signed.mount, txn).map(|_| record)
+            }
         }
     }
 
@@ -61,21 +66,25 @@ impl UncheckedCall<'_> {
     }
 
     /// Reads a record of the listener's mount.
-    ///
-    /// # Errors
-    /// [`ApiError::NoRoute`] unless that is a transit mount, and the request is for it.
     fn kes_record<T: Cacheable>(
         &self,
         kes: &KesCredential,
         path: &[&str],
         txn: &mut Transaction,
     ) -> Result<Option<Arc<T>>, ApiError> {
+        let mount = self.transit_mount(&kes.mount, txn)?;
+        self.unsealed.parsed.get(mount, path, txn)
+    }
+
+    /// Returns the id of the listener's mount, which is at `path`.
+    ///
+    /// # Errors
+    /// [`ApiError::NoRoute`] unless that is a transit mount, and the request is for it.
+    fn transit_mount(&self, path: &str, txn: &mut Transaction) -> Result<MountId, ApiError> {
         let mounts = self.core.mounts.table(&self.unsealed.barrier, txn)?;
         match mounts.route(self.request.path.as_str()) {
-            Some((mount, _)) if mount.path == kes.mount && mount.engine == "transit" => {
-                self.unsealed.parsed.get(mount.id, path, txn)
-            }
-            _ => Err(ApiError::NoRoute(kes.mount.clone())),
+            Some((mount, _)) if mount.path == path && mount.engine == "transit" => Ok(mount.id),
+            _ => Err(ApiError::NoRoute(path.to_owned())),
         }
     }
 }

@@ -12,7 +12,9 @@ use std::{collections::HashMap, sync::LazyLock};
 use super::{Access, Action, Call, NodeCall, Route, engine_requests, local, reads, route, writes};
 use crate::{
     core::sys::{
-        access::{allow_list, auditing, capabilities, cors, leases, policies, quotas, tokens, wrapping},
+        access::{
+            access_keys, allow_list, auditing, capabilities, cors, leases, policies, quotas, tokens, wrapping,
+        },
         catalog,
         cluster::{cluster_tls_keys, members, snapshot_auto, snapshots},
         health, info, mounts,
@@ -31,6 +33,7 @@ use crate::{
 
 /// The rows of all modules that have endpoints.
 const MODULES: &[fn() -> Vec<Route>] = &[
+    access_keys::routes,
     allow_list::routes,
     auditing::routes,
     break_glass::routes,

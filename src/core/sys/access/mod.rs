@@ -1,5 +1,6 @@
 //! Endpoints that decide who may do what: tokens, policies, leases, quotas, audit devices.
 
+pub mod access_keys;
 pub mod allow_list;
 pub mod auditing;
 pub mod capabilities;
