@@ -10,7 +10,7 @@ use std::{
 };
 
 use base64::{Engine, prelude::BASE64_STANDARD};
-use futures_util::{StreamExt, stream};
+use futures_util::{StreamExt, TryStreamExt, stream};
 use keystead_client::{Ciphertext, Client, EncryptionContext, Error, KeyOptions, KeyState};
 use serde_json::json;
 
@@ -77,8 +77,9 @@ async fn key_goes_through_its_life_cycle() {
 
     // The list has two pages.
     let names: Vec<_> = (0..501).map(|n| format!("k{n:03}")).collect();
-    let create = async |name: &String| client.create_key(name, &KeyOptions::default()).await.unwrap();
-    stream::iter(&names).for_each_concurrent(TASKS, |name| create(name)).await;
+    let options = KeyOptions::default();
+    let created = stream::iter(&names).map(|name| client.create_key(name, &options));
+    created.buffer_unordered(TASKS).try_collect::<()>().await.unwrap();
     let listed: Vec<_> = client.list_keys().await.unwrap().into_iter().map(|key| key.name).collect();
     assert_eq!(listed, [names, vec!["orders".to_owned()]].concat());
 }
