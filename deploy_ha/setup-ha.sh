@@ -280,6 +280,7 @@ prepare_config() {
     [ -f "vault-$SEAL-ha.hcl" ] || fail "SEAL is $SEAL. Set it to shamir, pkcs11 or awskms."
     set -- vault-shamir-ha.hcl
     [ "$SEAL" = shamir ] || set -- "$@" "vault-$SEAL-ha.hcl"
+    [ -z "${KES_ADDRESS:-}" ] || set -- "$@" listener-kes.hcl
     expand "$@" >config/vault.hcl.new
     keep_old config/vault.hcl config/vault.hcl.new
     mv config/vault.hcl.new config/vault.hcl

@@ -13,8 +13,9 @@ supported:
     terminationGracePeriodSeconds, preStopSleepSeconds, preStop, postStart, extraInitContainers, extraContainers,
     extraPorts, shareProcessNamespace, hostNetwork, hostAliases, affinity, topologySpreadConstraints, tolerations,
     nodeSelector, priorityClassName, annotations, extraLabels, statefulSet, uid, gid, serviceAccount, service,
-    ingress, route, httproute, networkPolicy]
+    ingress, route, httproute, networkPolicy, kes]
   server.image: [repository, tag, pullPolicy]
+  server.kes: [enabled, from]
   server.ha: [enabled, replicas, apiAddr, clusterAddr, raft, config, disruptionBudget]
   server.ha.raft: [enabled, setNodeId, config, redundancyZones]
   server.ha.disruptionBudget: [enabled, maxUnavailable]

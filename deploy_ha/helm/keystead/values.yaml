@@ -1,4 +1,4 @@
-# Names and formats are those of HashiCorp's Vault chart. Only `server.tlsSecret` is new.
+# Names and formats are those of HashiCorp's Vault chart. Only `server.tlsSecret` and `server.kes` are new.
 # names.yaml lists the values of that chart that have no effect here, and those that are refused.
 # Annotations, security contexts and the values that place pods are YAML or a template.
 
@@ -24,6 +24,13 @@ server:
 
   # Secret with the certificate of the API port: tls.crt, tls.key, and the CA ca.crt.
   tlsSecret: keystead-tls
+
+  # The KES API for MinIO, on port 7373 of the pods and of the service (docs/minio.md). It always uses
+  # TLS. Your own `config` needs a listener "kes" with that port.
+  kes:
+    enabled: false
+    # Who reaches the port, as `from` in a network policy. Empty allows all clients.
+    from: []
 
   ha:
     replicas: 3
@@ -62,6 +69,13 @@ server:
           }
           {{- end }}
         }
+        {{- if .Values.server.kes.enabled }}
+        listener "kes" {
+          address = "[::]:7373"
+          tls_cert_file = "/etc/keystead/tls.crt"
+          tls_key_file = "/etc/keystead/tls.key"
+        }
+        {{- end }}
         service_registration "kubernetes" {}
 
   # One node, with `enabled: true` or with a configuration file of its own.

@@ -66,6 +66,12 @@
 - server.{{ $field }} selects pods with the name vault, which these pods do not have. Set nameOverride to vault.
 {{- end }}
 {{- end }}
+{{- if and $server.kes.enabled (not (regexMatch `(?s)"?kes"?[\s:=\[]*\{.*:7373"` $settings.code)) }}
+- server.kes.enabled is true, but the server has no listener "kes" on port 7373. Add one with address = "[::]:7373" to {{ $settings.source }}, and do not use server.dev.
+{{- end }}
+{{- if and $server.kes.from (not $server.networkPolicy.enabled) }}
+- server.kes.from needs a network policy. Set server.networkPolicy.enabled to true.
+{{- end }}
 {{- if ne $mode "dev" }}{{ include "keystead.wrongConfig" . }}{{ end }}
 {{- end }}
 

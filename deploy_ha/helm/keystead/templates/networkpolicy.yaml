@@ -11,6 +11,12 @@ spec:
       from:
         - podSelector:
             matchLabels: {{- include "keystead.labels" $ | nindent 14 }}
+    {{- if $.Values.server.kes.enabled }}
+    - ports: [{ port: 7373 }]
+      {{- with $.Values.server.kes.from }}
+      from: {{- toYaml . | nindent 8 }}
+      {{- end }}
+    {{- end }}
     {{- with .ingress }}
     {{- toYaml . | nindent 4 }}
     {{- end }}

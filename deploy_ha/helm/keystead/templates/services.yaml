@@ -22,6 +22,9 @@ spec:
   selector: {{- include "keystead.labelsWith" (list .root .selector) | nindent 4 }}
   ports:
     - {{ include "keystead.fields" $port | indent 6 | trim }}
+    {{- if and .root.Values.server.kes.enabled (not .suffix) }}
+    - { name: kes, port: 7373 }
+    {{- end }}
 {{- end }}
 {{- $service := .Values.server.service -}}
 

@@ -89,6 +89,9 @@ spec:
           ports:
             - { name: api, containerPort: 8200 }
             - { name: cluster, containerPort: 8201 }
+            {{- if $server.kes.enabled }}
+            - { name: kes, containerPort: 7373 }
+            {{- end }}
             {{- with $server.extraPorts }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
