@@ -162,3 +162,24 @@ impl Call {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use keystead_fuzz::{Bounds, check};
+
+    use super::*;
+
+    #[test]
+    fn fuzz_kes_path() {
+        let samples =
+            ["/v1/key/describe/my-key", "/v1/key/list/a%2A", "/v1/key%2Flist", "/v1/policy/read/..%2Fa"];
+        let bounds = Bounds { base_bytes: 16 << 10, bytes_per_byte: 32 };
+        check!(samples.map(|text| text.as_bytes().to_vec()).to_vec(), bounds, |input: &[u8]| {
+            let Ok(request) = http::Request::get(input).body(()) else { return };
+            let Ok(call) = Call::parse(&request.into_parts().0) else { return };
+            // The name is one segment of a vault path, and policies see the same one.
+            assert!(call.name.len() <= 80 && !call.name.contains(['/', '.', '%', '*']));
+            assert_eq!(call.path.trim_end_matches('*'), [call.endpoint.path, &call.name].concat());
+        });
+    }
+}
