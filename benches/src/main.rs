@@ -17,6 +17,7 @@ mod baseline_appends;
 mod baseline_server;
 mod compare;
 mod hsm;
+mod kes;
 mod lifecycle;
 mod load;
 mod rates;
@@ -60,6 +61,7 @@ fn main() -> Result<()> {
             return Box::pin(transit::all(&args, &mut report)).await;
         }
         Box::pin(rates::all(&args, &mut report)).await?;
+        Box::pin(kes::all(&args, &mut report)).await?;
         Box::pin(access::all(&args, &mut report)).await?;
         Box::pin(tokens::all(&args, &mut report)).await?;
         Box::pin(transit::all(&args, &mut report)).await?;
