@@ -94,18 +94,20 @@ async fn handle<B: Backend>(State(server): State<Arc<Server<B>>>, request: Reque
         None => peer_address(&head).to_owned(),
     };
     let active = server.monitor.begin(&call);
-    let result = server.answer(call, body).await;
+    let announces_json = head.headers.get(header::CONTENT_TYPE).is_some_and(|kind| kind == JSON);
+    let needs_body = announces_json || call.endpoint.action != Action::Generate;
+    let result = server.answer(call, body, needs_body).await;
     active.finish(result.as_ref().err());
     result
 }
 
 impl<B: Backend> Server<B> {
-    async fn answer(self: &Arc<Self>, call: Call, body: Body) -> KesResult<Response> {
+    async fn answer(self: &Arc<Self>, call: Call, body: Body, needs_body: bool) -> KesResult<Response> {
         let (backend, action, name) = (&self.backend, call.endpoint.action, call.name.clone());
         if action != Action::Version {
             backend.admit(&call)?;
         }
-        let fields = if has_body(action) { Fields::read(body).await? } else { Fields::default() };
+        let fields = if has_body(action) { Fields::read(body, needs_body).await? } else { Fields::default() };
         let context = decode(&fields.context)?;
         let empty = |()| Response::default();
         Ok(match action {
@@ -238,9 +240,18 @@ struct Fields {
 }
 
 impl Fields {
-    async fn read(body: Body) -> KesResult<Self> {
+    /// Parses a body. Only a request for a data key that announces no JSON may have none.
+    ///
+    /// MinIO's client (`kms-go` 0.3.1) does not rewind a body when it moves on to its next server. A
+    /// data key without its context would make the object unreadable for good. After the status
+    /// 503, the client rewinds the body and sends it again.
+    async fn read(body: Body, needs_body: bool) -> KesResult<Self> {
         let bytes = axum::body::to_bytes(body, MAX_BODY_BYTES).await.map_err(|_| KesError::INVALID_BODY)?;
         match bytes.is_empty() {
+            true if needs_body => Err(KesError::new(
+                StatusCode::SERVICE_UNAVAILABLE,
+                "the JSON body is missing: send the request again with its body, or with {}",
+            )),
             true => Ok(Self::default()),
             false => serde_json::from_slice(&bytes).map_err(|_| KesError::INVALID_BODY),
         }

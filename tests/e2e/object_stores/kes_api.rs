@@ -180,6 +180,22 @@ async fn bad_requests_get_the_errors_of_kes() {
     }
 }
 
+/// After a failure of one server, MinIO sends the next one a request whose body it has used up.
+#[tokio::test]
+async fn lost_body_does_not_give_a_data_key_without_context() {
+    let vault = KesCluster::start(one_node()).await;
+    let kes = vault.client(0, &vault.admin);
+    kes.create("a").await;
+    for path in ["/v1/key/generate/a", "/v1/key/encrypt/a", "/v1/key/decrypt/a"] {
+        let response = kes.0.send("POST", path, "".into(), &[("content-type", "application/json")]).await;
+        assert_eq!(response.unwrap().status, 503, "{path}");
+    }
+    // Its request for an HMAC has no content type.
+    assert_eq!(kes.post("key/hmac/a", Value::Null).await.status, 503);
+    ok(kes.post("key/generate/a", json!({})).await);
+    ok(kes.generate("a").await);
+}
+
 #[tokio::test]
 async fn status_and_metrics_describe_the_listener() {
     let vault = KesCluster::start(one_node()).await;
