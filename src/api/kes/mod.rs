@@ -14,7 +14,7 @@ mod transit;
 
 pub use self::{
     backend::{Backend, Cipher, Created, DataKey, IdentityInfo, KeyInfo, Listing, PolicyInfo},
-    call::{Call, Endpoint},
+    call::Call,
     error::{KesError, KesResult},
     router::serve,
     transit::KesApi,
