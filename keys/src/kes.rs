@@ -1,4 +1,4 @@
-//! Decrypts the ciphertexts of MinIO KES. Keystead never writes them.
+//! The ciphertexts of MinIO KES. The transit engine only reads them; `kes server` also writes them.
 //!
 //! The current format is the encrypted plaintext, the tag, an IV of 16 bytes and a nonce of 12
 //! bytes. Older releases wrote the same parts as JSON or MessagePack.
@@ -8,6 +8,7 @@ use serde::Deserialize;
 
 use crate::{
     Error, KeyType, Secret, decode_base64,
+    encoding::fill_random,
     symmetric::{Cipher, TAG_BYTES, hmac_sha256},
 };
 
@@ -26,6 +27,23 @@ pub enum KesCipher {
 }
 
 impl KesCipher {
+    /// Parses any name that a release of KES has used for the cipher.
+    pub(crate) fn parse(name: &[u8]) -> Option<Self> {
+        match name {
+            b"AES256" | b"AES256-GCM_SHA256" | b"AES-256-GCM-HMAC-SHA-256" => Some(Self::Aes256),
+            b"ChaCha20" | b"XCHACHA20-POLY1305" | b"ChaCha20Poly1305" => Some(Self::ChaCha20),
+            _ => None,
+        }
+    }
+
+    /// The name in the KES API.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Aes256 => "AES256",
+            Self::ChaCha20 => "ChaCha20",
+        }
+    }
+
     /// The type of a key that is imported with this cipher.
     pub fn key_type(self) -> KeyType {
         match self {
@@ -48,13 +66,25 @@ fn open_raw(key_type: KeyType, key: &[u8], raw: &[u8], aad: &[u8]) -> Result<Sec
     let too_short = || Error::ciphertext("invalid ciphertext length");
     let (rest, nonce) = raw.split_last_chunk::<NONCE_BYTES>().ok_or_else(too_short)?;
     let (sealed, iv) = rest.split_last_chunk::<IV_BYTES>().ok_or_else(too_short)?;
-    let message_key = if key_type == KeyType::Aes256Gcm96 {
-        hmac_sha256(key, &[iv])
-    } else {
-        let key = key.try_into().map_err(Error::failed_to("use the key from KES"))?;
-        Secret::new(hchacha::<R20>(key, iv.into()).to_vec())
-    };
-    Cipher { key_type, key: &message_key }.open(nonce, aad, sealed)
+    Cipher { key_type, key: &message_key(key_type, key, iv)? }.open(nonce, aad, sealed)
+}
+
+/// Encrypts in the current format of KES.
+pub(crate) fn seal(key_type: KeyType, key: &[u8], plaintext: &[u8], aad: &[u8]) -> Result<Vec<u8>, Error> {
+    let (mut iv, mut nonce) = ([0; IV_BYTES], [0; NONCE_BYTES]);
+    fill_random(&mut iv);
+    fill_random(&mut nonce);
+    let sealed =
+        Cipher { key_type, key: &message_key(key_type, key, &iv)? }.seal(&nonce, aad, &[], plaintext)?;
+    Ok([&sealed[..], &iv, &nonce].concat())
+}
+
+fn message_key(key_type: KeyType, key: &[u8], iv: &[u8; IV_BYTES]) -> Result<Secret, Error> {
+    if key_type == KeyType::Aes256Gcm96 {
+        return Ok(hmac_sha256(key, &[iv]));
+    }
+    let key = key.try_into().map_err(Error::failed_to("use the key from KES"))?;
+    Ok(Secret::new(hchacha::<R20>(key, iv.into()).to_vec()))
 }
 
 fn from_json(ciphertext: &[u8]) -> Option<(KesCipher, Vec<u8>)> {
@@ -87,10 +117,6 @@ fn from_message_pack(ciphertext: &[u8]) -> Option<(KesCipher, Vec<u8>)> {
 
 /// Returns the parts of an old format in the current one.
 fn join(cipher: &[u8], sealed: &[u8], iv: &[u8], nonce: &[u8]) -> Option<(KesCipher, Vec<u8>)> {
-    let cipher = match cipher {
-        b"AES256" | b"AES256-GCM_SHA256" | b"AES-256-GCM-HMAC-SHA-256" => KesCipher::Aes256,
-        b"ChaCha20" | b"XCHACHA20-POLY1305" | b"ChaCha20Poly1305" => KesCipher::ChaCha20,
-        _ => return None,
-    };
+    let cipher = KesCipher::parse(cipher)?;
     (iv.len() == IV_BYTES && nonce.len() == NONCE_BYTES).then(|| (cipher, [sealed, iv, nonce].concat()))
 }

@@ -40,6 +40,7 @@ mod fuzz_tests;
 mod hash;
 mod hsm;
 mod kes;
+mod kes_key;
 mod key;
 mod key_type;
 mod private_key;
@@ -60,6 +61,7 @@ pub use self::{
     hash::{HashAlgorithm, hmac, verify_hmac},
     hsm::{Hsm, HsmCipher, HsmPublicKey, HsmScheme},
     kes::KesCipher,
+    kes_key::KesKey,
     key::{ConfigUpdate, Event, Kdf, Key, KeyOptions, MetadataUpdate, State, Usage, check_name},
     key_type::KeyType,
     rsa::{OaepHash, Padding, RsaScheme, SaltLength},
