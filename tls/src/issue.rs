@@ -27,7 +27,7 @@ pub const CERT_DAYS: u32 = 825;
 /// Maximum validity in days: a hundred years. Dates in certificates end with the year 9999.
 const DAYS_MAX: u32 = 36_525;
 
-const DAY_SECONDS: u64 = 24 * 60 * 60;
+pub(crate) const DAY_SECONDS: u64 = 24 * 60 * 60;
 
 /// New certificates are valid from one hour ago, for clients whose clocks are slow.
 const BACKDATED_SECONDS: u64 = 60 * 60;
@@ -98,7 +98,7 @@ pub(crate) fn dated_params(common_name: &str, days: u32) -> Result<CertificatePa
     Ok(params)
 }
 
-fn subject_alt_names(dns: &[String], ips: &[IpAddr]) -> Result<Vec<SanType>> {
+pub(crate) fn subject_alt_names(dns: &[String], ips: &[IpAddr]) -> Result<Vec<SanType>> {
     if dns.is_empty() && ips.is_empty() {
         return Err(Error::invalid("the certificate", "needs at least one DNS name or IP address"));
     }

@@ -1,5 +1,8 @@
 //! Identities and API keys of MinIO's Key Encryption Service (KES).
 
+use std::net::IpAddr;
+use std::time::Duration;
+
 use aws_lc_rs::signature::{Ed25519KeyPair, KeyPair as _};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use rcgen::{ExtendedKeyUsagePurpose, IsCa, KeyPair, KeyUsagePurpose};
@@ -8,7 +11,7 @@ use x509_parser::prelude::{FromDer as _, X509Certificate};
 use zeroize::Zeroizing;
 
 use crate::Result;
-use crate::issue::dated_params;
+use crate::issue::{DAY_SECONDS, dated_params, subject_alt_names};
 use crate::node_key::WipedKeyPair;
 
 const PREFIX: &str = "kes:v1:";
@@ -16,8 +19,8 @@ const PREFIX: &str = "kes:v1:";
 const SPKI_HEADER: &[u8] = b"\x30\x2a\x30\x05\x06\x03\x2b\x65\x70\x03\x21\x00";
 /// The DER before an Ed25519 seed in PKCS #8 (RFC 8410, section 7).
 const PKCS8_HEADER: &[u8] = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
-/// Validity of the certificate of an API key in days, as in KES.
-const CERTIFICATE_DAYS: u32 = 90;
+/// Validity of the certificate of an API key, as in KES.
+const CERTIFICATE_VALIDITY: Duration = Duration::from_secs(90 * DAY_SECONDS);
 
 /// Returns the identity of a certificate: the SHA-256 of its public key, in hexadecimal.
 ///
@@ -65,12 +68,29 @@ impl ApiKey {
 
     /// Creates a self-signed client certificate. Returns the certificate and its key in PEM.
     pub fn certificate(&self) -> Result<(String, Zeroizing<String>)> {
+        self.self_signed(&self.identity(), &[], &[], CERTIFICATE_VALIDITY)
+    }
+
+    /// As [`ApiKey::certificate`], with these names. The certificate also works for a server.
+    pub fn self_signed(
+        &self,
+        subject: &str,
+        dns: &[String],
+        ips: &[IpAddr],
+        validity: Duration,
+    ) -> Result<(String, Zeroizing<String>)> {
         let pkcs8 = Zeroizing::new([PKCS8_HEADER, &self.0[..]].concat());
         let key = WipedKeyPair(KeyPair::try_from(&pkcs8[..])?);
-        let mut params = dated_params(&self.identity(), CERTIFICATE_DAYS)?;
+        let days = u32::try_from(validity.as_secs().div_ceil(DAY_SECONDS)).unwrap_or(u32::MAX);
+        let mut params = dated_params(subject, days)?;
+        params.not_after -= Duration::from_secs(u64::from(days) * DAY_SECONDS - validity.as_secs());
+        if !dns.is_empty() || !ips.is_empty() {
+            params.subject_alt_names = subject_alt_names(dns, ips)?;
+        }
         params.is_ca = IsCa::ExplicitNoCa;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
+        params.extended_key_usages =
+            vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         Ok((params.self_signed(&key.0)?.pem(), key.to_pkcs8_pem()))
     }
 }
