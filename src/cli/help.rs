@@ -39,6 +39,10 @@ pub fn command_help(program: Program, command: &Command) -> String {
             text.extend(flags.iter().map(option));
         }
     }
+    if program == Program::Kes {
+        // The name of the program is also the first word of the command.
+        text = text.replace("kes kes ", "kes ");
+    }
     text.trim_end().to_owned()
 }
 

@@ -84,6 +84,8 @@ enum Program {
     Vault,
     /// Started as `bao`, through a link or a copy.
     Bao,
+    /// Started as `kes`, through a link or a copy. It has only the commands of the group `kes`.
+    Kes,
 }
 
 impl Program {
@@ -92,16 +94,18 @@ impl Program {
         match name {
             "vault" => Program::Vault,
             "bao" => Program::Bao,
+            "kes" => Program::Kes,
             _ => Program::Keystead,
         }
     }
 
-    /// Returns the command name of this program: `keystead`, `vault` or `bao`.
+    /// Returns the command name of this program: `keystead`, `vault`, `bao` or `kes`.
     pub fn command(self) -> &'static str {
         match self {
             Program::Keystead => "keystead",
             Program::Vault => "vault",
             Program::Bao => "bao",
+            Program::Kes => "kes",
         }
     }
 }
@@ -314,7 +318,10 @@ struct CommandLine {
 /// Runs a command line, and returns its exit code. `args` begins with the name of the program.
 fn run(args: &[String], environment: &Environment, ui: &mut Ui<'_>) -> i32 {
     let program = Program::from_arg0(args.first());
-    let line = split(args.get(1..).unwrap_or_default());
+    let mut line = split(args.get(1..).unwrap_or_default());
+    if program == Program::Kes && !line.version {
+        line = split(&[&["kes".to_owned()], &args[1..]].concat());
+    }
     if line.version {
         ui.output(&commands::version::line(program));
         return 0;

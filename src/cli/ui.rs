@@ -74,6 +74,16 @@ impl<'a> Ui<'a> {
         self.input_is_terminal
     }
 
+    /// Whether stdout is a terminal.
+    pub fn prints_to_terminal(&self) -> bool {
+        self.out_is_terminal
+    }
+
+    /// Whether writing to stdout has failed, for example because the reader of a pipe has ended.
+    pub fn output_has_failed(&self) -> bool {
+        self.failure.is_some()
+    }
+
     /// Prints a result and a newline.
     pub fn output(&mut self, text: &str) {
         let text = self.colored(PLAIN, text);

@@ -5,6 +5,7 @@
 //!   [`VaultNode`](crate::node::VaultNode).
 //! - [`diagnose`], [`recover`], [`rebuild`] and [`certificate_request`] are commands for a node whose
 //!   server is stopped.
+//! - [`kes`] is another kind of server: a replacement for the process of MinIO's KES.
 //!
 //! A server that cannot start logs the reason and the remedy.
 //! At SIGTERM it transfers leadership, completes the requests in flight, and writes its state to
@@ -16,6 +17,7 @@ mod cluster_certificate;
 mod dev;
 mod dev_kes;
 pub mod diagnose;
+pub mod kes;
 mod listeners;
 mod peers_file;
 mod pod_labels;
@@ -187,14 +189,21 @@ fn prepare_process(args: &ServerArgs, config: &ServerConfig) -> Result<(), Comma
         None => config.log_format,
     };
     install_log(level, format, config)?;
+    harden_process(!config.disable_mlock);
+    telemetry::install_metrics(&config.telemetry)?;
+    Ok(())
+}
+
+/// Keeps keys out of panic messages, swap and core dumps, and raises the limit of open files.
+fn harden_process(mlock: bool) {
     std::panic::set_hook(Box::new(|panic| {
         report_panic(panic, |place| tracing::error!(place, "a task panicked"))
     }));
     if let Err(error) = raise_open_files() {
         tracing::warn!(%error, "the limit of open files cannot be raised");
     }
-    secret::set_mlock(!config.disable_mlock);
-    if !config.disable_mlock && !secret::can_lock() {
+    secret::set_mlock(mlock);
+    if mlock && !secret::can_lock() {
         tracing::warn!(
             "memory cannot be locked, so keys may be written to swap: allow it (LimitMEMLOCK=infinity in the systemd unit, or CAP_IPC_LOCK), or set disable_mlock on a machine without swap"
         );
@@ -208,8 +217,6 @@ fn prepare_process(args: &ServerArgs, config: &ServerConfig) -> Result<(), Comma
             "{variable} is set, so other processes of this user can read the keys; unset it outside of drills"
         );
     }
-    telemetry::install_metrics(&config.telemetry)?;
-    Ok(())
 }
 
 /// Returns the source location of a panic.

@@ -8,6 +8,7 @@ mod audit;
 mod auth;
 pub mod completion;
 mod hsm;
+mod kes;
 mod key;
 mod kv;
 mod lease;
@@ -40,6 +41,10 @@ pub fn all() -> impl Iterator<Item = &'static Command> {
         logical::COMMANDS,
         hsm::COMMANDS,
         key::COMMANDS,
+        kes::COMMANDS,
+        kes::key::COMMANDS,
+        kes::identity::COMMANDS,
+        kes::policy::COMMANDS,
         kv::COMMANDS,
         lease::COMMANDS,
         login::COMMANDS,

@@ -27,7 +27,7 @@ const COMMIT: &str = match option_env!("KEYSTEAD_COMMIT") {
 /// If the program is called `vault` or `bao`, scripts expect a version of Vault in the second word.
 pub fn line(program: Program) -> String {
     let (product, version) = match program {
-        Program::Keystead => ("Keystead", env!("CARGO_PKG_VERSION")),
+        Program::Keystead | Program::Kes => ("Keystead", env!("CARGO_PKG_VERSION")),
         Program::Vault | Program::Bao => {
             ("Vault", API_VERSION.split_once('+').map_or(API_VERSION, |(vaults, _)| vaults))
         }

@@ -16,7 +16,7 @@ use keystead_chaos::{Client, Process, Response, ports, skip, wait};
 use keystead_tls::ClientTls;
 use serde_json::{Value, json};
 
-const CERTIFICATE: &str = r#"
+pub const CERTIFICATE: &str = r#"
 openssl ecparam -genkey -name prime256v1 | openssl ec -out vault-tls.key
 openssl req -new -x509 -days 365 \
     -key vault-tls.key \
@@ -89,10 +89,10 @@ EOF
 ];
 
 /// A shell session. Exported variables are kept between commands.
-struct Terminal {
+pub struct Terminal {
     directory: tempfile::TempDir,
     /// Free port that replaces the guide's port 8200.
-    port: u16,
+    pub port: u16,
 }
 
 impl Terminal {
@@ -103,12 +103,12 @@ impl Terminal {
         Self { directory, port: ports::free_row(1, 2).unwrap().port() }
     }
 
-    fn at(&self, name: &str) -> PathBuf {
+    pub fn at(&self, name: &str) -> PathBuf {
         self.directory.path().join(name)
     }
 
     /// A command that sees only this directory and the system's programs.
-    fn command(&self, program: &Path) -> Command {
+    pub fn command(&self, program: &Path) -> Command {
         let path = std::env::var("PATH").unwrap_or_default();
         let mut command = Command::new(program);
         command.current_dir(self.directory.path()).env_clear().env("HOME", self.directory.path());
@@ -136,7 +136,7 @@ impl Terminal {
     }
 
     /// Runs a block of commands that must succeed and returns its output.
-    fn run(&self, block: &str) -> String {
+    pub fn run(&self, block: &str) -> String {
         let block = block.replace("8200", &self.port.to_string());
         let script = format!(
             "set -eo pipefail\n[ ! -e .exported ] || . ./.exported\n{block}\nexport -p > .exported\n"
@@ -159,6 +159,12 @@ async fn the_published_minio_kes_guide_works_as_printed() {
     if !is_installed("openssl", "openssl") {
         return;
     }
+    let (terminal, _server, login) = set_up_vault().await;
+    assert_kes_works(&terminal, &login).await;
+}
+
+/// Runs the guide's steps for Vault. Returns the terminal, the server and the AppRole login of KES.
+pub async fn set_up_vault() -> (Terminal, Process, Value) {
     let terminal = Terminal::new();
     terminal.allow_memory_locking();
     terminal.run(CERTIFICATE);
@@ -191,7 +197,7 @@ async fn the_published_minio_kes_guide_works_as_printed() {
     let secret = terminal.run("vault write -f auth/approle/role/kes-role/secret-id");
     let login =
         json!({ "role_id": value_after(&role, "role_id "), "secret_id": value_after(&secret, "secret_id ") });
-    assert_kes_works(&terminal, &login).await;
+    (terminal, server, login)
 }
 
 /// Sends the requests that KES sends when it is configured as in the guide.

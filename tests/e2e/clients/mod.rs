@@ -3,7 +3,7 @@
 
 mod compat;
 mod hvac;
-mod minio_guide;
+pub mod minio_guide;
 mod proxy;
 mod rust;
 mod vaultrs;

@@ -4,5 +4,6 @@ mod admin_api;
 mod kes_access;
 mod kes_api;
 mod kes_cluster;
+mod kes_command;
 mod minio;
 mod rustfs;

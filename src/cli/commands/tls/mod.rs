@@ -182,7 +182,8 @@ fn write_pair(
     Ok(0)
 }
 
-fn write_new(path: &Path, text: &str, mode: u32) -> io::Result<()> {
+/// Writes a file that must not exist yet, with the permissions `mode`.
+pub(super) fn write_new(path: &Path, text: &str, mode: u32) -> io::Result<()> {
     let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(mode).open(path)?;
     file.write_all(text.as_bytes())?;
     file.sync_all()
