@@ -191,8 +191,9 @@ impl<'a> KesFile<'a> {
 
     /// Reads the key store, except for its login.
     pub fn key_store(&mut self) -> Result<KeyStoreConfig, String> {
-        let mut stores = self.names("keystore");
         // The template of KES has a section for each store, with defaults in some of them.
+        self.discard(&["keystore.gemalto.keysecure.credentials.retry"]);
+        let mut stores = self.names("keystore");
         stores.retain(|name| match name.as_str() {
             "vault" => self.has("keystore.vault.endpoint"),
             other => self.has(&format!("keystore.{other}")),

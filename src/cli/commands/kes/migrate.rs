@@ -207,7 +207,9 @@ impl Target {
             }
             // The server refuses to replace a key that another client has just created.
             match self.session.send("POST", &format!("{path}/import-kes"), Some(&body)) {
-                Err(error) if error.cause().contains("already exists") => is_new = false,
+                Err(error) if error.status() == Some(400) && self.session.read(&path, &[])?.is_some() => {
+                    is_new = false;
+                }
                 outcome => drop(outcome?),
             }
         }

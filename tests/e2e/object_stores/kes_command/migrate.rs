@@ -1,6 +1,7 @@
 //! `kes migrate`, with each key store and each format of keys and ciphertexts.
 
 use base64::{Engine as _, prelude::BASE64_STANDARD as BASE64};
+use futures_util::future::join_all;
 use serde_json::json;
 
 use super::{Fixture, fails, field, succeeds};
@@ -87,6 +88,22 @@ async fn directory_with_all_formats_is_copied_once() {
         assert!(printed.contains(line) && !printed.contains("c2VjcmV0"), "{line}\n{printed}");
     }
     succeeds(&kes, &format!("key decrypt taken {ciphertext}")).await;
+}
+
+#[tokio::test]
+async fn concurrent_migrations_copy_each_key_once() {
+    let fixture = Fixture::start().await;
+    std::fs::create_dir(fixture.path("keys")).unwrap();
+    for number in 0..20 {
+        fixture.write(&format!("keys/key-{number}"), &json!({ "bytes": KEY }).to_string());
+    }
+    // The template of KES has empty sections for other stores.
+    let others = "vault: { endpoint: '', status: { ping: 10s } }, gemalto: { keysecure: { credentials: { retry: 15s } } }";
+    let config = fixture
+        .write("kes.yaml", &format!("keystore: {{ fs: {{ path: {:?} }}, {others} }}", fixture.path("keys")));
+    let (operator, migrate) = (fixture.cluster.cli(0), format!("kes migrate --from {config}"));
+    let printed = join_all((0..4).map(|_| succeeds(&operator, &migrate))).await.concat();
+    assert_eq!(printed.matches(": copied").count(), 20, "{printed}");
 }
 
 #[tokio::test]
