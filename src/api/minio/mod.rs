@@ -176,7 +176,7 @@ async fn test_key(
 /// Runs a request on the transit mount. Returns the data of the response; `null` for an empty list.
 async fn run(core: &Arc<Core>, vault: VaultRequest) -> Result<Value, ApiError> {
     let is_list = vault.request.operation == Operation::List;
-    let (response, completion) = core.handle_request(vault.request, vault.context).await;
+    let (response, completion) = Box::pin(core.handle_request(vault.request, vault.context)).await;
     completion.finish().await?;
     match response.result {
         Ok(ResponseBody::Logical(Logical { data: Some(data), .. })) => Ok(data.into()),

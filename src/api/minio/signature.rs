@@ -28,11 +28,10 @@ pub(super) const MAX_QUERY_BYTES: usize = 2_048;
 /// The characters that the canonical query encodes: all but the unreserved ones of RFC 3986.
 const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
-/// `mc alias set` tries version 2 after a wrong secret key, and then shows this message.
 const OTHER_SCHEME: MinioError = MinioError::new(
     StatusCode::FORBIDDEN,
     "SignatureVersionNotSupported",
-    "Check the access key and the secret key, and sign the request with AWS4-HMAC-SHA256.",
+    "The authorization mechanism you have provided is not supported. Please use AWS4-HMAC-SHA256.",
 );
 const MALFORMED: MinioError = MinioError::new(
     StatusCode::BAD_REQUEST,

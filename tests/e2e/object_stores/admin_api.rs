@@ -188,7 +188,7 @@ async fn key_of_mc_works_under_the_other_apis() {
         }
     }))
     .await;
-    setup.fails("mc alias set rustfs http://localhost:9000 $ACCESS_KEY wrong-secret", "Check").await;
+    setup.fails("mc alias set rustfs http://localhost:9000 $ACCESS_KEY wrong-secret", "does not match").await;
     setup.succeeds("mc alias set rustfs http://localhost:9000 $ACCESS_KEY $SECRET_KEY").await;
     setup.succeeds("mc admin kms key create rustfs my-master-key").await;
     setup.fails("mc admin kms key create rustfs my-master-key", "already exists").await;
