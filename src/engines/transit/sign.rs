@@ -75,7 +75,7 @@ pub struct VerifyFields {
 
 pub fn sign(
     request: &EngineRequest<'_>,
-    (input, default, _, scheme): (InputFields, VersionField, ContextFields, SchemeFields),
+    (input, requested, _, scheme): (InputFields, VersionField, ContextFields, SchemeFields),
     view: &mut MountView,
 ) -> HandlerResult {
     let (options, items) = (scheme.options(request, &input)?, Items::of(request)?);
@@ -87,8 +87,9 @@ pub fn sign(
         ..KeyOperation::default()
     };
     operation.run(request, &items, view, |key, item, view| {
-        let (input, requested, context): (InputFields, VersionField, ContextFields) = fields::parse(item)?;
-        let number = key.version_to_sign(requested.or(&default))?;
+        let (input, in_item, context): (InputFields, VersionField, ContextFields) = fields::parse(item)?;
+        let number = key.version_to_sign(requested.key_version)?;
+        in_item.check_is(number)?;
         if is_batch && input.input.is_none() {
             return Err(ApiError::invalid("missing input"));
         }
@@ -123,13 +124,14 @@ pub fn sign(
 
 pub fn hmac(
     request: &EngineRequest<'_>,
-    (input, default): (InputFields, VersionField),
+    (input, requested): (InputFields, VersionField),
     view: &mut MountView,
 ) -> HandlerResult {
     let (hash, items) = (hash_algorithm(request, [&input.algorithm, ""])?, Items::of(request)?);
     hmac_operation("hmac").run(request, &items, view, |key, item, view| {
-        let (input, requested): (InputFields, VersionField) = fields::parse(item)?;
-        let number = key.version_to_hmac(requested.or(&default))?;
+        let (input, in_item): (InputFields, VersionField) = fields::parse(item)?;
+        let number = key.version_to_hmac(requested.key_version)?;
+        in_item.check_is(number)?;
         if input.input.is_none() {
             return Err(ApiError::invalid("missing input for HMAC"));
         }
@@ -274,8 +276,11 @@ impl ContextFields {
 }
 
 impl VersionField {
-    /// Returns the version of an item, or else that of its request.
-    fn or(&self, default: &Self) -> i64 {
-        if self.key_version == 0 { default.key_version } else { self.key_version }
+    /// Checks that an item names no other version than its request, whose fields a policy can restrict.
+    fn check_is(&self, number: u32) -> Result<(), ApiError> {
+        if self.key_version == 0 || self.key_version == i64::from(number) {
+            return Ok(());
+        }
+        Err(ApiError::invalid("an item cannot choose its version; set key_version beside batch_input"))
     }
 }

@@ -177,3 +177,23 @@ async fn disks_and_logs_contain_no_key_and_no_plaintext() {
         assert_eq!(memory::find_in_file(&file, &needles).unwrap(), []);
     }
 }
+
+#[tokio::test]
+async fn an_item_does_not_sign_with_a_version_that_the_policy_forbids() {
+    let cluster = Box::pin(one_node().ready()).await.unwrap();
+    let root = Transit::mount(&cluster).await;
+    root.post("keys/wallet", json!({ "type": "ecdsa-secp256k1" })).await;
+    root.post("keys/wallet/rotate", Value::Null).await;
+    let rules = r#"path "transit/+/wallet" {
+        capabilities = ["update"]
+        denied_parameters = { "key_version" = [] }
+    }"#;
+    let client = Transit(cluster.at(0).client().with_token(root.token("latest", rules).await));
+    let items = [1, 2].map(|version| json!({ "input": "YQ==", "key_version": version }));
+    for (path, field) in [("sign/wallet", "signature"), ("hmac/wallet", "hmac")] {
+        assert_eq!(client.send("POST", path, items[0].clone()).await.status, 403);
+        let results = client.post(path, json!({ "batch_input": items })).await["batch_results"].take();
+        assert!(results[0][field].is_null() && results[0]["error"].is_string(), "{results}");
+        assert!(text(&results[1][field]).starts_with("vault:v2:"), "{results}");
+    }
+}
