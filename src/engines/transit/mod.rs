@@ -68,7 +68,6 @@ fn routes_of_a_key() -> Vec<EngineRoute> {
         post("hmac/{name}", reads(sign::hmac)),
         post("hmac/{name}/{urlalgorithm}", reads(sign::hmac)),
         read("keys/{name}", reads(keys::read)),
-        post("keys/{name}", writes(keys::create)),
         delete("keys/{name}", writes(keys::delete)),
         post("keys/{name}/config", writes(keys::configure)),
         post("keys/{name}/rotate", writes(keys::rotate)),
@@ -98,6 +97,8 @@ fn other_routes() -> Vec<EngineRoute> {
     vec![
         route("keys", &[List], Access::Token, reads(keys::list)),
         route("metadata", &[List], Access::Token, reads(life_cycle::list_metadata)),
+        // These two refuse an alias: a client that creates a key must not get the key of another one.
+        post("keys/{name}", writes(keys::create)),
         post("keys/{name}/import", writes(import::import)),
         read("wrapping_key", writes(import::read_wrapping_key)),
         post("restore", writes(backup::restore)),

@@ -14,7 +14,7 @@ use crate::common::{
 };
 
 /// Requests that name the key `@`. The key `own` belongs to the client.
-const REQUESTS: [&str; 26] = [
+const REQUESTS: [&str; 25] = [
     "POST encrypt/@",
     "POST decrypt/@",
     "POST rewrap/@",
@@ -30,7 +30,6 @@ const REQUESTS: [&str; 26] = [
     "GET byok-export/own/@/1",
     "GET backup/@",
     "GET keys/@",
-    "POST keys/@",
     "POST keys/@/config",
     "POST keys/@/rotate",
     "POST keys/@/trim",
@@ -90,6 +89,9 @@ async fn aliases_and_ids_do_not_bypass_a_deny() {
         for taken in ["payroll", "app-alias", &id] {
             client.assert_refused("keys/own/metadata", json!({ "aliases": [taken] }), "").await;
         }
+        for taken in ["app-alias", &id] {
+            root.assert_refused(&format!("keys/{taken}"), Value::Null, "already").await;
+        }
         let restore = json!({ "backup": client.get("backup/own").await["backup"], "force": true });
         for taken in ["app-alias", &id] {
             client.assert_refused(&format!("restore/{taken}"), restore.clone(), "already").await;
@@ -114,6 +116,7 @@ async fn the_right_to_encrypt_changes_no_key() {
     for request in &REQUESTS[1..] {
         assert_denied(&client, request, "k").await;
     }
+    assert_denied(&client, "POST keys/@", "k").await;
     assert_denied(&client, "POST restore/@", "k").await;
     assert_eq!(root.get("keys/k/metadata").await, before);
     assert_eq!(client.send("POST", "encrypt/new", body.clone()).await.status, 403);
