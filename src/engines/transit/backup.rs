@@ -10,7 +10,7 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::Map;
 
-use super::{path_below, slow_work, store};
+use super::{MAX_RECORDED_BYTES, path_below, slow_work, store};
 use crate::{
     framework::{EngineRequest, MountView},
     logical::{
@@ -21,10 +21,6 @@ use crate::{
     secret::{SecretString, wiping_stack},
     state::{CpuQueue, blocking_if},
 };
-
-/// Maximum length of a backup whose time is stored in `backup_info`. The response of a request
-/// that writes is part of its log entry, whose size is limited.
-const MAX_RECORDED_BYTES: usize = 256 << 10;
 
 #[derive(Default, Deserialize, JsonSchema)]
 #[serde(default)]

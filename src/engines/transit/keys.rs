@@ -10,7 +10,7 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
-use super::{hsm, life_cycle::LabelFields, slow_work, store};
+use super::{MAX_RECORDED_BYTES, hsm, life_cycle::LabelFields, slow_work, store};
 use crate::{
     framework::{EngineRequest, MountView, list_response},
     logical::{
@@ -117,7 +117,7 @@ pub fn read(request: &EngineRequest<'_>, fields: ContextField, view: &mut MountV
     let key = store::find(request.param("name"), view)?.ok_or(ApiError::NotFound)?;
     let context =
         decode_base64(&fields.context).map_err(|_| ApiError::invalid("failed to base64-decode context"))?;
-    describe(&key, &context, view)
+    describe(&key, &context, usize::MAX, view)
 }
 
 pub fn create(
@@ -129,7 +129,7 @@ pub fn create(
     let hsm = (!fields.hsm.is_empty()).then_some(fields.hsm);
     let options = KeyOptions { key_size: fields.key_size, hsm, ..settings.options(labels)? };
     let Some(key) = store::find(request.param("name"), view)? else {
-        return describe(&create_key(request, options, view)?, &[], view);
+        return describe_changed(&create_key(request, options, view)?, view);
     };
     if fields.fail_if_exists {
         return Err(ApiError::Key(KeyErrorCode::Exists, format!("key \"{}\" already exists", key.name)));
@@ -146,7 +146,7 @@ pub fn create(
     let kind = |key: &Key| (key.key_type, key.is_derived(), key.convergent);
     let warning =
         format!("key {} already existed with another type or derivation, and was not changed", key.name);
-    Ok(describe(&key, &[], view)?
+    Ok(describe_changed(&key, view)?
         .with_warnings(Vec::from_iter((names_kind && kind(&wanted) != kind(&key)).then_some(warning))))
 }
 
@@ -196,13 +196,13 @@ pub fn configure(request: &EngineRequest<'_>, fields: ConfigFields, view: &mut M
     let mut key = Key::clone(&old);
     let warnings = key.configure(update, view.now_ms())?;
     store::save(Some(&old), &key, view)?;
-    Ok(describe(&key, &[], view)?.with_warnings(warnings))
+    Ok(describe_changed(&key, view)?.with_warnings(warnings))
 }
 
 pub fn rotate(request: &EngineRequest<'_>, _: NoFields, view: &mut MountView) -> HandlerResult {
     let old = store::require(request.param("name"), "key not found", view)?;
     let key = add_version(&old, "request", &request.original.client_address, view)?;
-    describe(&key, &[], view)
+    describe_changed(&key, view)
 }
 
 /// Runs the task that rotates a key. Each change of the key moves or cancels the task.
@@ -243,7 +243,7 @@ pub fn trim(request: &EngineRequest<'_>, fields: TrimFields, view: &mut MountVie
     key.trim(oldest, view.now_ms())?;
     store::save(Some(&old), &key, view)?;
     store::prune(&format_id(&key.id), view)?;
-    describe(&key, &[], view)
+    describe_changed(&key, view)
 }
 
 pub fn delete(request: &EngineRequest<'_>, _: NoFields, view: &mut MountView) -> HandlerResult {
@@ -269,8 +269,13 @@ pub fn destroy(key: &Key, trigger: &'static str, view: &mut MountView) -> Result
     store::destroy(key, view)
 }
 
-/// Returns the response with Vault's fields of a key.
-fn describe(key: &Key, context: &[u8], view: &mut MountView) -> HandlerResult {
+/// Returns the response to a request that can change a key.
+fn describe_changed(key: &Key, view: &mut MountView) -> HandlerResult {
+    describe(key, &[], MAX_RECORDED_BYTES, view)
+}
+
+/// Returns the response with Vault's fields of a key, and the latest versions that fit in `max_bytes`.
+fn describe(key: &Key, context: &[u8], max_bytes: usize, view: &mut MountView) -> HandlerResult {
     let key_type = key.key_type;
     let mut data = into_object(json!({
         "name": key.name,
@@ -303,23 +308,29 @@ fn describe(key: &Key, context: &[u8], view: &mut MountView) -> HandlerResult {
         ("convergent_encryption_version", key.convergent.then(|| (-1).into())),
     ];
     data.extend(optional.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))));
+    let mut warnings = Vec::new();
     if key_type != KeyType::Hmac {
         let versions = store::versions(key, key.usable_versions(), view)?;
-        let described = wiping_stack::<SLOW_STACK_BYTES, _>(|| describe_versions(key, &versions, context))?;
+        let described =
+            wiping_stack::<SLOW_STACK_BYTES, _>(|| describe_versions(key, &versions, context, max_bytes))?;
+        if described.len() < versions.len() {
+            warnings.push("keys has only the latest versions; read the key to see all".to_owned());
+        }
         data.insert("keys".to_owned(), described.into());
     }
-    Ok(ResponseBody::data(data))
+    Ok(ResponseBody::data(data).with_warnings(warnings))
 }
 
 fn describe_versions(
     key: &Key,
     versions: &[(u32, Arc<Version>)],
     context: &[u8],
+    max_bytes: usize,
 ) -> Result<Map<String, Value>, ApiError> {
-    let mut described = Map::new();
-    for (number, version) in versions {
+    let (mut described, mut bytes) = (Map::new(), 0);
+    for (number, version) in versions.iter().rev() {
         let created_ms = version.stored().created_ms;
-        let value = match key.key_type.is_asymmetric() {
+        let value: Value = match key.key_type.is_asymmetric() {
             false => (created_ms / 1_000).into(),
             true => json!({
                 "name": key.key_type.algorithm_name(),
@@ -329,6 +340,10 @@ fn describe_versions(
                 "creation_time": rfc3339(created_ms),
             }),
         };
+        bytes += value.to_string().len();
+        if bytes > max_bytes {
+            break;
+        }
         described.insert(number.to_string(), value);
     }
     Ok(described)

@@ -35,6 +35,10 @@ use crate::{
     state::{CpuQueue, Preparation},
 };
 
+/// Maximum length of the versions in the response of a request that writes. That response is part
+/// of a log entry, whose size is limited.
+const MAX_RECORDED_BYTES: usize = 256 << 10;
+
 /// The secrets engine `transit`.
 pub struct Transit;
 

@@ -225,6 +225,27 @@ async fn a_key_has_thousands_of_versions() {
     assert_eq!(transit.decrypt("k", &rewrapped).await, "text");
 }
 
+#[tokio::test]
+async fn a_key_changes_although_its_public_keys_exceed_a_log_entry() {
+    const VERSIONS: usize = 330;
+    let (_cluster, transit) = start().await;
+    let options = json!({ "type": "ml-dsa", "parameter_set": "87", "exportable": true, "allow_plaintext_backup": true });
+    transit.post("keys/small", options).await;
+    let mut backup: Value =
+        serde_json::from_slice(&decode(&transit.get("backup/small").await["backup"])).unwrap();
+    for number in 2..=VERSIONS {
+        backup["policy"]["keys"][number.to_string()] = backup["policy"]["keys"]["1"].clone();
+    }
+    backup["policy"]["latest_version"] = VERSIONS.into();
+    transit.post("restore/k", json!({ "backup": encode(backup.to_string()) })).await;
+
+    let rotated = transit.post("keys/k/rotate", Value::Null).await;
+    assert!(rotated["keys"][(VERSIONS + 1).to_string()].is_object());
+    let configured = transit.send("POST", "keys/k/config", json!({ "deletion_allowed": true })).await;
+    assert!(configured.ok().unwrap().json()["warnings"].to_string().contains("only the latest versions"));
+    assert_eq!(transit.get("keys/k").await["keys"].as_object().unwrap().len(), VERSIONS + 1);
+}
+
 /// See vault#15447 and vault#30665.
 #[tokio::test]
 async fn a_key_is_imported_after_failed_attempts() {
