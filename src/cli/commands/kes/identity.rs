@@ -178,20 +178,36 @@ fn write_certificate(
     let subject = subject.unwrap_or_else(|| api_key.identity());
     let (cert, key) =
         api_key.self_signed(&subject, &dns, &ips, validity).map_err(|error| error.to_string())?;
-    let files = [(key_path, key.as_str(), 0o600), (cert_path, cert.as_str(), 0o644)];
+    let files = [(cert_path, cert.as_str(), 0o644), (key_path, key.as_str(), 0o600)];
+    let force = flags.bool("force") || flags.bool("f");
     let existing = files.iter().find(|(path, ..)| fs::symlink_metadata(path).is_ok());
-    if let Some((path, ..)) = existing.filter(|_| !flags.bool("force") && !flags.bool("f")) {
+    if let Some((path, ..)) = existing.filter(|_| !force) {
         return Err(format!("{path} already exists; use --force to replace it"));
     }
-    if key_path == cert_path {
-        return Err("-key and -cert must be different files".to_owned());
-    }
+    let mut created = Vec::new();
+    write_files(&files, force, &mut created).inspect_err(|_| {
+        for path in &created {
+            // The first error is the one to report.
+            drop(fs::remove_file(path));
+        }
+    })
+}
+
+/// Writes files with these paths, texts and modes. It replaces none before all are written.
+fn write_files(files: &[(&str, &str, u32)], replace: bool, created: &mut Vec<String>) -> Result<(), String> {
+    let suffix = if replace { format!(".{}.new", std::process::id()) } else { String::new() };
     for (path, text, mode) in files {
-        // An existing file would keep its permissions.
-        let removed = fs::remove_file(path)
-            .or_else(|e| if e.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(e) });
-        let written = removed.and_then(|()| write_new(Path::new(path), text, mode));
-        written.map_err(|error| format!("cannot write {path}: {error}"))?;
+        let new = format!("{path}{suffix}");
+        match write_new(Path::new(&new), text, *mode) {
+            Ok(()) => created.push(new),
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists && !created.is_empty() => {
+                return Err("-key and -cert must be different files".to_owned());
+            }
+            Err(error) => return Err(format!("cannot write {path}: {error}")),
+        }
+    }
+    for (new, (path, ..)) in created.iter().zip(files) {
+        fs::rename(new, path).map_err(|error| format!("cannot write {path}: {error}"))?;
     }
     Ok(())
 }

@@ -103,6 +103,27 @@ async fn new_identity_gets_and_loses_a_policy() {
 }
 
 #[tokio::test]
+async fn failed_new_identity_changes_no_file() {
+    let fixture = Fixture::start().await;
+    let (kes, folder) = (fixture.anonymous(fixture.listener), fixture.path("identity"));
+    std::fs::create_dir(&folder).unwrap();
+    let new = |cert: &str| format!("tool identity new --key {folder}/key --cert {folder}/{cert}");
+    let key = || std::fs::read_to_string(format!("{folder}/key")).unwrap();
+    let count = || std::fs::read_dir(&folder).unwrap().count();
+    fails(&kes, &new("./key"), "must be different files").await;
+    fails(&kes, &new("missing/cert"), "cannot write").await;
+    assert_eq!(count(), 0);
+
+    succeeds(&kes, &new("cert")).await;
+    let first = key();
+    fails(&kes, &new("./key --force"), "must be different files").await;
+    fails(&kes, &new("missing/cert --force"), "cannot write").await;
+    assert!(key() == first && count() == 2);
+    succeeds(&kes, &new("cert --force")).await;
+    assert!(key() != first && key().contains("PRIVATE KEY") && count() == 2);
+}
+
+#[tokio::test]
 async fn policy_import_drops_no_restriction() {
     let fixture = Fixture::start().await;
     let app = ApiKey::generate();
