@@ -53,6 +53,19 @@ impl KesPolicy {
                 "a pattern in deny would match nothing: the only wildcard is a final *; list each path",
             ));
         }
+        let is_path = |pattern: &String| {
+            pattern.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"/_-.*".contains(&byte))
+        };
+        let lacks_name = |pattern: &String| {
+            pattern.starts_with("/v1/key")
+                && !pattern.ends_with('*')
+                && pattern.split('/').nth(4).is_none_or(str::is_empty)
+        };
+        if self.deny.iter().any(|pattern| !is_path(pattern) || lacks_name(pattern)) {
+            return Err(ApiError::invalid(
+                "a pattern in deny would protect no key: each is one whole path, such as /v1/key/delete/*",
+            ));
+        }
         Ok(())
     }
 }

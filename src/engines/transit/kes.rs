@@ -78,6 +78,7 @@ struct IdentityFields {
 
 /// Creates a key whose first version decrypts the ciphertexts of a KES server.
 fn import_key(request: &EngineRequest<'_>, fields: ImportFields, view: &mut MountView) -> HandlerResult {
+    refuse_other_fields(request, &["key", "cipher", "hmac_key", "creation_time", "created_by"])?;
     let cipher = match fields.cipher.as_str() {
         "AES256" => KesCipher::Aes256,
         "ChaCha20" => KesCipher::ChaCha20,
@@ -122,10 +123,7 @@ fn write_policy(request: &EngineRequest<'_>, fields: PolicyFields, view: &mut Mo
     if !is_valid_name(name) {
         return Err(ApiError::invalid("the name of a KES policy must have 1 to 80 letters, digits, _ and -"));
     }
-    // The status 204 has no warnings, and a misspelled `deny` would allow too much.
-    if request.original.data.keys().any(|field| !matches!(field.as_str(), "allow" | "deny")) {
-        return Err(ApiError::invalid("a KES policy has only the fields allow and deny"));
-    }
+    refuse_other_fields(request, &["allow", "deny"])?;
     let policy = KesPolicy { allow: fields.allow, deny: fields.deny };
     policy.check()?;
     view.put(
@@ -154,6 +152,7 @@ fn write_identity(
     fields: IdentityFields,
     view: &mut MountView,
 ) -> HandlerResult {
+    refuse_other_fields(request, &["policy"])?;
     let (identity, policy) = (checked_identity(request)?, fields.policy);
     if !is_valid_name(&policy) || view.get::<StoredPolicy>(&[POLICIES, &policy])?.is_none() {
         return Err(ApiError::invalid("the KES policy does not exist; create it first"));
@@ -176,6 +175,14 @@ fn checked_identity<'a>(request: &EngineRequest<'a>) -> Result<&'a str, ApiError
         false => Err(ApiError::invalid(
             "an identity has 64 hexadecimal digits in lower case; `keystead kes identity of` prints it",
         )),
+    }
+}
+
+/// The status 204 has no warnings, and an ignored field such as `ttl` would allow too much.
+fn refuse_other_fields(request: &EngineRequest<'_>, known: &[&str]) -> Result<(), ApiError> {
+    match request.original.data.keys().all(|field| known.contains(&field.as_str())) {
+        true => Ok(()),
+        false => Err(ApiError::invalid(format!("this endpoint has only these fields: {}", known.join(", ")))),
     }
 }
 

@@ -158,7 +158,9 @@ impl<'a> KesFile<'a> {
                     return Err(format!("{setting}: {identity} already has the policy {other}"));
                 }
             }
-            rules.policies.insert(name, KesPolicy { allow, deny });
+            let policy = KesPolicy { allow, deny };
+            policy.check().map_err(|error| format!("policy.{name}: {error}"))?;
+            rules.policies.insert(name, policy);
         }
         Ok(rules)
     }

@@ -3,7 +3,7 @@
 use keystead_tls::{ClientTls, kes::ApiKey};
 use serde_json::{Value, json};
 
-use super::kes_cluster::{KesCluster, NOT_ALLOWED, assert_error, ok};
+use super::kes_cluster::{KesCluster, NOT_ALLOWED, assert_error, base64, ok};
 use crate::common::{one_node, three_nodes};
 
 #[test]
@@ -175,6 +175,10 @@ async fn access_that_would_not_be_enforced_is_refused() {
         ("POST", "policies/a".to_owned(), json!({ "deny": "/v1/key/*/secret" })),
         ("POST", "policies/a".to_owned(), json!({ "deny": "v1/key/delete/*" })),
         ("POST", "policies/a".to_owned(), json!({ "allow": "*", "denied": "/v1/key/delete/*" })),
+        ("POST", "policies/a".to_owned(), json!({ "deny": "/v1/key/delete" })),
+        ("POST", "policies/a".to_owned(), json!({ "deny": "/v1/key/list/" })),
+        ("POST", "policies/a".to_owned(), json!({ "deny": ["/v1/key/delete/a,/v1/key/delete/b"] })),
+        ("POST", format!("identities/{identity}"), json!({ "policy": "app", "ttl": "1h" })),
         ("POST", "policies/a.b".to_owned(), json!({})),
         ("POST", format!("identities/{identity}"), json!({ "policy": "missing" })),
         ("POST", "identities/minio".to_owned(), json!({ "policy": "app" })),
@@ -183,6 +187,8 @@ async fn access_that_would_not_be_enforced_is_refused() {
         let refused = root.call(method, &format!("transit/kes/{path}"), Some(&body)).await.unwrap();
         assert_eq!(refused.status, 400, "{path} {body}");
     }
+    let import = json!({ "key": base64([7_u8; 32]), "cipher": "AES256", "deletion_allowed": false });
+    assert_eq!(root.call("POST", "transit/keys/a/import-kes", Some(&import)).await.unwrap().status, 400);
     let policy = r#"path "transit/*" { capabilities = ["create", "update", "read", "delete"] }"#;
     vault.vault("POST", "sys/policies/acl/keys", json!({ "policy": policy })).await;
     let created = root.call("POST", "auth/token/create", Some(&json!({ "policies": "keys" }))).await.unwrap();

@@ -59,6 +59,12 @@ fn create(call: &Call<'_>, fields: CreateFields, txn: &mut Transaction) -> Handl
     if fields.ttl.is_some() {
         return Err(ApiError::invalid("ttl is not supported: an access key is valid until it is revoked"));
     }
+    // An ignored restriction, such as `bound_cidrs`, would leave a key with too many rights.
+    if call.request.data.keys().any(|field| !matches!(field.as_str(), "policies" | "description" | "ttl")) {
+        return Err(ApiError::invalid(
+            "an access key has only the fields policies and description; it gets the bound_cidrs of your token",
+        ));
+    }
     if fields.description.len() > MAX_DESCRIPTION_BYTES || fields.description.contains(char::is_control) {
         return Err(ApiError::invalid(format!(
             "description must be one line of at most {MAX_DESCRIPTION_BYTES} bytes"

@@ -134,6 +134,7 @@ async fn policy_import_drops_no_restriction() {
         (format!("{policy}tls: {{ auth: on }}"), "tls.auth is not imported"),
         (format!("{policy}    denny: [/v1/key/create/x]"), "policy.app.denny is unknown"),
         (format!("{policy}    deny: [/v1/key/*/x]"), "has a wildcard other than a final *"),
+        (format!("{policy}    deny: [/v1/key/create]"), "policy.app: a pattern in deny would protect no key"),
         (format!("{policy}api: {{ /v1/status: {{ timeout: 1s }} }}"), "timeout is not imported"),
         (format!("{policy}  other: {{ identities: [\"${{APP}}\"] }}"), "already has the policy app"),
         (format!("{policy}admin: {{ identity: \"${{ADMIN}}\" }}"), "set the environment variable ADMIN"),
