@@ -31,6 +31,16 @@ const WRONG_NAME: MinioError = MinioError::new(
     "InvalidArgument",
     "Name a key, with letters, digits, '-', '_' and '.'. This server has no default key.",
 );
+const HAS_BODY: MinioError = MinioError::new(
+    StatusCode::BAD_REQUEST,
+    "InvalidArgument",
+    "This server reads no fields from the body. Name the key in the query, or use the Vault API.",
+);
+const HAS_FILTER: MinioError = MinioError::new(
+    StatusCode::BAD_REQUEST,
+    "InvalidArgument",
+    "This server does not filter keys by status or usage. Each key in the list has both fields.",
+);
 
 /// What a client asks for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -116,6 +126,9 @@ impl Call {
         let (operation, path, fields) = match self.endpoint {
             Endpoint::BucketLocation | Endpoint::Status => (List, "keys/".to_owned(), json!({ "limit": 1 })),
             Endpoint::ListNames => (List, "keys/".to_owned(), json!({})),
+            Endpoint::ListDetails if self.parameter("status").or(self.parameter("usage")).is_some() => {
+                return Err(HAS_FILTER);
+            }
             Endpoint::ListDetails => {
                 // One more key tells whether the list goes on.
                 let after = self.parameter("marker").unwrap_or_default();
@@ -138,6 +151,11 @@ impl Call {
     pub fn to_decryption(&self, mount: &str, ciphertext: &Value) -> Result<Request, MinioError> {
         request(Update, mount, &format!("decrypt/{}", self.key()?), json!({ "ciphertext": ciphertext }))
     }
+}
+
+/// Refuses a body with fields, because a key must not be created without the options in them.
+pub(super) fn check_body(body: &[u8]) -> Result<(), MinioError> {
+    if matches!(body.trim_ascii(), b"" | b"{}") { Ok(()) } else { Err(HAS_BODY) }
 }
 
 fn request(operation: Operation, mount: &str, path: &str, fields: Value) -> Result<Request, MinioError> {

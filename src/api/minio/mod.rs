@@ -85,7 +85,8 @@ async fn handle(
 ) -> Response {
     let request_id = uuid::format(&vault.request.id.0);
     let now_s = DateTime::<Utc>::from(SystemTime::now()).timestamp();
-    let result = match signature::read(&head, &body, &mount, now_s) {
+    let signed = signature::read(&head, &body, &mount, now_s);
+    let result = match signed.and_then(|credential| endpoint::check_body(&body).map(|()| credential)) {
         Ok(credential) => {
             vault.request.credential = Some(Box::new(Credential::SigV4(credential)));
             answer(&core, &mount, &head, vault).await

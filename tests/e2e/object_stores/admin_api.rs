@@ -169,6 +169,11 @@ async fn curl_manages_keys_through_the_endpoints_of_rustfs() {
     }
     // Over TLS, curl uses HTTP/2, which has no header `Host`. The signature also covers this body.
     setup.curl(&format!("-d '{{}}' https://{}{KMS}/key/create?keyName=other", setup.listeners[1])).await;
+    // Options are refused, not ignored. The list below does not have this key.
+    let sign = r#"--aws-sigv4 aws:amz:us-east-1:s3 --user "$ACCESS_KEY:$SECRET_KEY""#;
+    let body = r#"-d '{"key_usage":"SignVerify"}'"#;
+    let refused = setup.succeeds(&format!("curl -sS {sign} {body} {kms}/key/create?keyName=signer")).await;
+    assert!(refused.contains("reads no fields from the body"), "{refused}");
     let first = setup.curl(&format!("{kms}/key/list?limit=1")).await;
     assert_eq!((&first["truncated"], &first["next_marker"]), (&json!(true), &json!("my-master-key")));
     let rest = setup.curl(&format!("'{kms}/key/list?limit=1&marker=my-master-key'")).await;
@@ -263,6 +268,7 @@ async fn wrong_requests_get_the_errors_of_minio() {
         ("POST", "key/create?keyName=a%2Frotate", "400 InvalidArgument"),
         ("GET", "key/status?keyName=..", "400 InvalidArgument"),
         ("POST", "key/create", "400 InvalidArgument"),
+        ("GET", "key/list?status=Disabled", "400 InvalidArgument"),
         ("GET", "key/status?keyName=b", "404 kms:KeyNotFound"),
         ("PUT", "key/enable?keyName=b", "404 kms:KeyNotFound"),
         ("GET", "key/disable?keyName=a", "405 MethodNotAllowed"),
@@ -341,6 +347,11 @@ async fn access_key_gets_no_more_rights_than_a_child_token() {
         (json!({ "policies": "creator,sudo" }), json!({ "policies": "a, Root" }), "root"),
         (json!({ "policies": "root" }), json!({}), "at least one policy"),
         (json!({ "policies": "root" }), json!({ "policies": "a", "ttl": "1h" }), "ttl is not supported"),
+        (
+            json!({ "policies": "root" }),
+            json!({ "policies": "a", "bound_cidrs": "10.0.0.0/8" }),
+            "only the fields",
+        ),
     ] {
         let response = create("auth/token/create", token.clone(), fields).await;
         assert_eq!(response.status == 200, refusal.is_empty(), "{token}: {}", response.errors());
