@@ -1,5 +1,7 @@
 //! The trait of auth methods, and the response to a login.
 
+use std::collections::BTreeMap;
+
 use super::{Engine, EngineRequest, MountView};
 use crate::{
     logical::{ApiError, HandlerResult, Logical, ResponseBody},
@@ -34,17 +36,33 @@ pub trait AuthMethod: Engine {
     }
 }
 
+/// A client whose credentials an auth method has accepted.
+pub struct Login {
+    /// The name of the client at this mount. All logins with one alias belong to one entity.
+    pub alias: String,
+    /// What the auth method knows about the client, such as claims. Policy templates can use it.
+    pub alias_metadata: BTreeMap<String, String>,
+    /// The names of the client's groups at the identity server.
+    pub groups: Vec<String>,
+    /// The token for the client.
+    pub token: TokenRequest,
+}
+
+impl Login {
+    /// Creates a login without metadata and groups.
+    pub fn new(alias: impl Into<String>, token: TokenRequest) -> Self {
+        Self { alias: alias.into(), alias_metadata: BTreeMap::new(), groups: Vec::new(), token }
+    }
+}
+
 /// Issues the token of a successful login and returns the response.
 ///
 /// As in Vault, the display name of the token starts with the path of the mount: `userpass-ana`.
 ///
 /// # Errors
 /// When the token is refused or cannot be written.
-pub fn login_response(
-    login: &EngineRequest<'_>,
-    mut token: TokenRequest,
-    view: &mut MountView,
-) -> HandlerResult {
+pub fn login_response(login: &EngineRequest<'_>, accepted: Login, view: &mut MountView) -> HandlerResult {
+    let mut token = accepted.token;
     let mount = login.mount.path.trim_start_matches("auth/").trim_end_matches('/').replace('/', "-");
     let name = format!("{mount}-{}", token.display_name);
     token.display_name = name.strip_suffix('-').unwrap_or(&name).to_owned();

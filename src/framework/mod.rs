@@ -15,7 +15,7 @@ mod view;
 
 pub use self::{
     action::{EngineRoute, Names, dispatch, reads, writes},
-    auth_method::{AuthMethod, login_response},
+    auth_method::{AuthMethod, Login, login_response},
     engine::{Description, Engine, EngineRequest, list_response, to_json_bytes},
     route::{Access, route},
     token_params::{TokenFields, TokenParams, check_cidrs},

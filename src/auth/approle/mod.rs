@@ -14,7 +14,7 @@ use serde::Deserialize;
 use self::{role::Role, secret_id::SecretId};
 use crate::{
     framework::{
-        Access, AuthMethod, Description, Engine, EngineRequest, MountView, lockout::FailedLogins,
+        Access, AuthMethod, Description, Engine, EngineRequest, Login, MountView, lockout::FailedLogins,
         login_response, reads, route, writes,
     },
     logical::{
@@ -176,7 +176,7 @@ fn login(request: &EngineRequest<'_>, fields: LoginFields, view: &mut MountView)
         return Err(ApiError::PermissionDenied);
     }
     token.meta.insert("role_name".to_owned(), role.name);
-    login_response(request, token, view)
+    login_response(request, Login::new(role.role_id.clone(), token), view)
 }
 
 /// Checks the secret ID of a login. Wrong ones count towards the lockout of the role.

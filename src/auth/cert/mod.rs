@@ -25,8 +25,8 @@ use x509_parser::prelude::{CertificateRevocationList, FromDer, X509Certificate};
 use self::role::{Role, common_name, extension_texts};
 use crate::{
     framework::{
-        Access, AuthMethod, Description, Engine, EngineRequest, MountView, list_response, login_response,
-        reads, route, writes,
+        Access, AuthMethod, Description, Engine, EngineRequest, Login, MountView, list_response,
+        login_response, reads, route, writes,
     },
     logical::{
         ApiError, HandlerResult,
@@ -339,5 +339,9 @@ fn login(request: &EngineRequest<'_>, fields: LoginFields, view: &mut MountView)
     let mut token = role.token.token_request(&role.name, request);
     token.meta = metadata(der, &role);
     token.display_name = role.display_name;
-    login_response(request, token, view)
+    login_response(
+        request,
+        Login::new(token.meta.get("common_name").cloned().unwrap_or_default(), token),
+        view,
+    )
 }

@@ -14,7 +14,7 @@ use serde_json::Map;
 
 use crate::{
     framework::{
-        Access, AuthMethod, Description, Engine, EngineRequest, MountView, TokenFields, TokenParams,
+        Access, AuthMethod, Description, Engine, EngineRequest, Login, MountView, TokenFields, TokenParams,
         list_response,
         lockout::{self, FailedLogins},
         login_response, reads, route, writes,
@@ -180,7 +180,7 @@ fn login(request: &EngineRequest<'_>, _: LoginFields, view: &mut MountView) -> H
     let mut token = user.token.token_request(name, request);
     token.meta.insert("username".to_owned(), name.to_owned());
     token.display_name = name.to_owned();
-    login_response(request, token, view)
+    login_response(request, Login::new(name, token), view)
 }
 
 /// Prepares a new password: hashes it. The result is `None` if the request has none.
