@@ -7,7 +7,9 @@ mod action;
 mod auth_method;
 mod engine;
 pub mod help;
+mod http_client;
 pub mod lockout;
+mod login_log;
 pub mod openapi;
 pub mod route;
 mod token_params;
@@ -17,6 +19,8 @@ pub use self::{
     action::{EngineRoute, Names, dispatch, reads, writes},
     auth_method::{AuthMethod, Login, login_response},
     engine::{Description, Engine, EngineRequest, list_response, to_json_bytes},
+    http_client::{HttpClient, HttpError},
+    login_log::LoginLog,
     route::{Access, route},
     token_params::{TokenFields, TokenParams, check_cidrs},
     view::MountView,

@@ -1,0 +1,135 @@
+//! The HTTP client with which auth methods call other servers, in the preparation of a request.
+
+use std::{collections::HashMap, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use http::{HeaderName, HeaderValue, Uri, header};
+use keystead_client::{
+    environment::Environment,
+    transport::{Address, Client, ClientConfig, HttpResponse, ProxySettings, Scheme},
+};
+use keystead_tls::ClientTls;
+use parking_lot::Mutex;
+use tokio::{sync::Semaphore, time::timeout};
+
+/// Time limit of one call, from connecting to the last byte of the response.
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a call waits for its turn.
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(15);
+/// Number of calls that one client makes at the same time.
+const MAX_CALLS: usize = 32;
+const MAX_RESPONSE_BYTES: usize = 1 << 20;
+/// Number of servers to which one client keeps connections open.
+const MAX_SERVERS: usize = 8;
+
+/// Calls other servers, with limits on time, size and the number of concurrent calls.
+///
+/// Keep one for each mount, in the [cached](super::MountView::cached) form of its configuration.
+/// Then connections are reused, and a dead server delays only the requests of its own mount.
+///
+/// It uses the proxies of `HTTPS_PROXY`, `HTTP_PROXY` and `NO_PROXY`. It never sends a vault token.
+pub struct HttpClient {
+    tls: ClientTls,
+    turns: Semaphore,
+    /// The transports by the origin of their server, and by whether they follow a redirect.
+    transports: Mutex<HashMap<(String, bool), Arc<Client>>>,
+}
+
+/// The reason why a call has no response. It names the URL and the cause, and has no secrets.
+#[derive(Debug, Clone, thiserror::Error)]
+#[error("{0}")]
+pub struct HttpError(String);
+
+impl HttpClient {
+    /// Creates a client that trusts the CAs in `ca_pem`, or those of the system if it is empty.
+    pub fn new(ca_pem: &str) -> Self {
+        let ca_pem = (!ca_pem.trim().is_empty()).then(|| ca_pem.to_owned());
+        Self {
+            tls: ClientTls { ca_pem, ..ClientTls::default() },
+            turns: Semaphore::new(MAX_CALLS),
+            transports: Mutex::default(),
+        }
+    }
+
+    /// Gets a public document. Follows one redirect, but not from HTTPS to HTTP.
+    ///
+    /// # Errors
+    /// If there is no complete response. An error status is not an error here.
+    pub async fn get(&self, url: &str) -> Result<HttpResponse, HttpError> {
+        self.call("GET", url, &[], None, true).await
+    }
+
+    /// Sends a request that may have credentials. Follows no redirect.
+    ///
+    /// # Errors
+    /// If there is no complete response. An error status is not an error here.
+    pub async fn send(
+        &self,
+        method: &str,
+        url: &str,
+        headers: &[(HeaderName, &str)],
+        body: Option<Bytes>,
+    ) -> Result<HttpResponse, HttpError> {
+        self.call(method, url, headers, body, false).await
+    }
+
+    async fn call(
+        &self,
+        method: &str,
+        url: &str,
+        headers: &[(HeaderName, &str)],
+        body: Option<Bytes>,
+        follow_redirect: bool,
+    ) -> Result<HttpResponse, HttpError> {
+        let invalid = || HttpError(format!("{url:?} is not a URL that begins with http:// or https://"));
+        let uri: Uri = url.parse().map_err(|_| invalid())?;
+        let (scheme, authority) = uri.scheme_str().zip(uri.authority()).ok_or_else(invalid)?;
+        let transport = self.transport(format!("{scheme}://{authority}"), follow_redirect)?;
+        let path =
+            uri.query().map_or_else(|| uri.path().to_owned(), |query| format!("{}?{query}", uri.path()));
+
+        let mut values = vec![(header::USER_AGENT, HeaderValue::from_static("keystead"))];
+        for (name, value) in headers {
+            let mut value = HeaderValue::from_str(value)
+                .map_err(|_| HttpError(format!("the header {name} has characters that cannot be sent")))?;
+            value.set_sensitive(true);
+            values.push((name.clone(), value));
+        }
+
+        let Ok(Ok(_turn)) = timeout(QUEUE_TIMEOUT, self.turns.acquire()).await else {
+            return Err(HttpError(format!("too many requests wait for an answer of {authority}")));
+        };
+        let response = Box::pin(transport.request(method, &path, body, &values)).await;
+        response.map_err(|error| HttpError(error.to_string()))
+    }
+
+    fn transport(&self, origin: String, follow_redirect: bool) -> Result<Arc<Client>, HttpError> {
+        let key = (origin, follow_redirect);
+        let mut transports = self.transports.lock();
+        if let Some(transport) = transports.get(&key) {
+            return Ok(Arc::clone(transport));
+        }
+        let address = Address::parse(&key.0).map_err(|error| HttpError(error.to_string()))?;
+        let tls = match self.tls.build() {
+            Ok(tls) => Some(tls),
+            // A system without root certificates can still use plain HTTP.
+            Err(_) if address.scheme() == Scheme::Http => None,
+            Err(error) => return Err(HttpError(error.to_string())),
+        };
+        let environment = Environment::from_process();
+        let config = ClientConfig {
+            tls,
+            proxies: Arc::new(ProxySettings::from_variables(|name| environment.variable(name))),
+            timeout: CALL_TIMEOUT,
+            follow_redirects: follow_redirect,
+            max_response_bytes: MAX_RESPONSE_BYTES,
+            ..ClientConfig::new(address)
+        };
+        let transport = Arc::new(Client::new(config).map_err(|error| HttpError(error.to_string()))?);
+        if transports.len() >= MAX_SERVERS {
+            transports.clear();
+        }
+        transports.insert(key, Arc::clone(&transport));
+        Ok(transport)
+    }
+}
