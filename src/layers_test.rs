@@ -12,7 +12,7 @@ const LAYERS: &[&[&str]] = &[
     &["secret", "barrier", "seal", "config", "telemetry"],
     &["logical"],
     &["state"],
-    &["token", "policy", "lease", "quota", "backup"],
+    &["token", "identity", "policy", "lease", "quota", "backup"],
     &["framework"],
     &["engines", "auth", "audit"],
     &["core"],

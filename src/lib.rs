@@ -23,6 +23,7 @@ pub mod config;
 pub mod core;
 mod engines;
 mod framework;
+mod identity;
 mod lease;
 mod logical;
 mod node;

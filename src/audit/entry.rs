@@ -4,11 +4,10 @@
 
 use std::fmt::Write as _;
 
-use base64::{Engine as _, engine::general_purpose::STANDARD};
 use hmac::{Hmac, KeyInit, Mac};
 use keystead_raft::wall_ms;
 use serde_json::{Map, Value};
-use sha2::{Digest as _, Sha256};
+use sha2::Sha256;
 
 use super::{AuditContext, settings::DeviceConfig};
 use crate::{
@@ -18,7 +17,7 @@ use crate::{
     },
     secret::SecretString,
     state::{MountEntry, PLUGIN_VERSION},
-    token::TokenRecord,
+    token::{TokenRecord, normalize_names},
 };
 
 /// How much of a request's data an entry shows. Other data is recorded as a single hash.
@@ -264,7 +263,7 @@ impl EntryFormatter<'_> {
         let mut auth = JsonText(String::with_capacity(768));
         auth.braces(|out| {
             if let Some(record) = &context.token {
-                self.token(out, record, request.token.as_ref());
+                self.token(out, record, &context.identity_policies, request.token.as_ref());
             }
             if context.token.is_some() || context.allowed {
                 out.object("policy_results", |out| policy_results(out, context));
@@ -278,7 +277,13 @@ impl EntryFormatter<'_> {
         SharedText { auth: auth.0, request: fields.0 }
     }
 
-    fn token(&self, out: &mut JsonText, record: &TokenRecord, token: Option<&SecretString>) {
+    fn token(
+        &self,
+        out: &mut JsonText,
+        record: &TokenRecord,
+        identity_policies: &[String],
+        token: Option<&SecretString>,
+    ) {
         if !record.accessor.is_empty() {
             out.name("accessor");
             self.accessor(out, &record.accessor);
@@ -294,7 +299,12 @@ impl EntryFormatter<'_> {
         if !record.meta.is_empty() {
             out.object("metadata", |out| record.meta.iter().for_each(|(name, value)| out.field(name, value)));
         }
-        out.strings("policies", &record.policies);
+        if identity_policies.is_empty() {
+            out.strings("policies", &record.policies);
+        } else {
+            out.strings("identity_policies", identity_policies);
+            out.strings("policies", &normalize_names(record.policies.iter().chain(identity_policies)));
+        }
         if record.uses_left > 0 {
             out.number("remaining_uses", record.uses_left);
         }
@@ -308,7 +318,7 @@ impl EntryFormatter<'_> {
 
     fn request(&self, out: &mut JsonText, context: &AuditContext, request: &Request) {
         if let Some(record) = &context.token {
-            out.field("client_id", &client_id(record));
+            out.field("client_id", &record.client_id());
         }
         if let Some(token) = &request.token {
             out.name("client_token");
@@ -536,6 +546,9 @@ impl EntryFormatter<'_> {
         if !auth.entity_id.is_empty() {
             out.field("entity_id", &auth.entity_id);
         }
+        if !auth.identity_policies.is_empty() {
+            out.strings("identity_policies", &auth.identity_policies);
+        }
         if let Some(metadata) = &auth.metadata {
             out.object("metadata", |out| metadata.iter().for_each(|(name, value)| out.field(name, value)));
         }
@@ -586,12 +599,4 @@ fn mount_fields(out: &mut JsonText, mount: &MountEntry, version_name: &str) {
     out.field("mount_point", &mount.path);
     out.field(version_name, PLUGIN_VERSION);
     out.field("mount_type", &mount.type_name);
-}
-
-/// Vault's id of a client: the id of its entity, or else a hash of its policies and namespace.
-fn client_id(record: &TokenRecord) -> String {
-    if !record.entity_id.is_empty() {
-        return record.entity_id.clone();
-    }
-    STANDARD.encode(Sha256::digest(format!("{}\0root", record.policies.join("\x7f"))))
 }

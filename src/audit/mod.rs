@@ -96,6 +96,8 @@ pub struct AuditContext {
     pub allowed: bool,
     /// The policies that grant the capability that the request needs.
     pub granting_policies: Vec<String>,
+    /// The policies that the token has through its entity.
+    pub identity_policies: Vec<String>,
     /// The mount table that the request sees.
     pub mounts: Arc<MountTable>,
     /// The enabled devices and the recorded headers.

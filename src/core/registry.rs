@@ -3,14 +3,14 @@
 use super::sys::mount_settings;
 use crate::{
     auth,
-    engines::{cubbyhole::Cubbyhole, kv_v1::KvV1, kv_v2::KvV2, transit::Transit},
+    engines::{cubbyhole::Cubbyhole, identity::IdentityEngine, kv_v1::KvV1, kv_v2::KvV2, transit::Transit},
     framework::{Access, AuthMethod, Engine, EngineRoute, help, route},
     logical::{ApiError, Operation, record::upgrade_needed},
     state::{MountEntry, MountTable},
 };
 
 /// All secrets engines.
-pub const ENGINES: &[&dyn Engine] = &[&Cubbyhole, &KvV1, &KvV2, &Transit];
+pub const ENGINES: &[&dyn Engine] = &[&Cubbyhole, &IdentityEngine, &KvV1, &KvV2, &Transit];
 
 /// Engines that unit tests can enable. They are not in the plugin catalog.
 const TEST_ENGINES: &[&dyn Engine] = &[
@@ -38,7 +38,7 @@ const MISSING_METHODS: &str =
 
 /// Returns the engine or auth method that serves a mount.
 ///
-/// `None` for `sys/`, `identity/` and `auth/token/`.
+/// `None` for `sys/` and `auth/token/`.
 pub fn engine(mount: &MountEntry) -> Option<&'static dyn Engine> {
     match mount.is_auth() {
         true => auth_method(mount).map(|method| method as &dyn Engine),

@@ -6,6 +6,7 @@
 pub mod cubbyhole;
 #[cfg(test)]
 pub mod example;
+pub mod identity;
 pub mod kv_v1;
 pub mod kv_v2;
 pub mod tools;

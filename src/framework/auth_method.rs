@@ -4,8 +4,10 @@ use std::collections::BTreeMap;
 
 use super::{Engine, EngineRequest, MountView};
 use crate::{
+    identity::{self, Store},
     logical::{ApiError, HandlerResult, Logical, ResponseBody},
-    token::{self, TokenRecord, TokenRequest},
+    state::{MountEntry, Transaction},
+    token::{self, LoginAlias, TokenRecord, TokenRequest, Unsealed},
 };
 
 /// An auth method: an engine that issues tokens to clients that log in.
@@ -55,18 +57,59 @@ impl Login {
     }
 }
 
-/// Issues the token of a successful login and returns the response.
+/// Ends a login whose credentials were accepted, and returns the response.
+///
+/// # Errors
+/// When the entity is disabled, or the token is refused or cannot be written.
+pub fn login_response(login: &EngineRequest<'_>, accepted: Login, view: &mut MountView) -> HandlerResult {
+    finish_login(login.mount, accepted, login.unsealed, view.txn)
+}
+
+/// Finds or creates the entity of a login, stores its metadata and groups, and issues the token.
 ///
 /// As in Vault, the display name of the token starts with the path of the mount: `userpass-ana`.
 ///
 /// # Errors
-/// When the token is refused or cannot be written.
-pub fn login_response(login: &EngineRequest<'_>, accepted: Login, view: &mut MountView) -> HandlerResult {
-    let mut token = accepted.token;
-    let mount = login.mount.path.trim_start_matches("auth/").trim_end_matches('/').replace('/', "-");
-    let name = format!("{mount}-{}", token.display_name);
+/// As [`login_response`].
+pub fn finish_login(
+    mount: &MountEntry,
+    accepted: Login,
+    unsealed: &Unsealed,
+    txn: &mut Transaction,
+) -> HandlerResult {
+    let Login { alias, alias_metadata, groups, mut token } = accepted;
+    let prefix = mount.path.trim_start_matches("auth/").trim_end_matches('/').replace('/', "-");
+    let name = format!("{prefix}-{}", token.display_name);
     token.display_name = name.strip_suffix('-').unwrap_or(&name).to_owned();
-    let issued = token::issue(view.txn, login.unsealed, token)?;
-    let auth = Some(Box::new(issued.auth()));
-    Ok(ResponseBody::Logical(Logical { auth, warnings: issued.warnings, ..Logical::default() }))
+    let mut found = None;
+    if txn.feature_level() >= identity::FEATURE_LEVEL {
+        let mut store = Store::with_cache(txn, &unsealed.parsed);
+        let entity = store.entity_for_alias(&mount.accessor, &alias)?;
+        let login =
+            LoginAlias { mount_accessor: mount.accessor.clone(), name: alias, metadata: alias_metadata };
+        token.entity_id.clone_from(&entity.id);
+        found = Some(store.record_login(entity, &login, &groups)?);
+        token.login_alias = Some(login);
+    }
+    let issued = token::issue(txn, unsealed, token)?;
+    let mut auth = Box::new(issued.auth());
+    if let Some(identity) = found {
+        identity.add_policies(&mut auth);
+    }
+    Ok(ResponseBody::Logical(Logical { auth: Some(auth), warnings: issued.warnings, ..Logical::default() }))
+}
+
+/// Replaces the external groups that the entity of a token has through the mount of its login.
+///
+/// [`AuthMethod::renew`] calls it with the names that the identity server has now.
+///
+/// # Errors
+/// When the state cannot be read.
+pub fn renew_groups(
+    _request: &EngineRequest<'_>,
+    token: &TokenRecord,
+    groups: &[String],
+    view: &mut MountView,
+) -> Result<(), ApiError> {
+    view.identity().renew_groups(token, groups)
 }

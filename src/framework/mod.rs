@@ -17,7 +17,7 @@ mod view;
 
 pub use self::{
     action::{EngineRoute, Names, dispatch, reads, writes},
-    auth_method::{AuthMethod, Login, login_response},
+    auth_method::{AuthMethod, Login, login_response, renew_groups},
     engine::{Description, Engine, EngineRequest, list_response, to_json_bytes},
     http_client::{HttpClient, HttpError},
     login_log::LoginLog,

@@ -5,17 +5,19 @@ use std::{borrow::Cow, sync::Arc};
 use super::EngineRequest;
 use crate::{
     barrier::{MountId, RecordType},
+    identity::Store,
     logical::{ApiError, Page, record::Record},
     seal::{KeyHsm, KeyHsms},
     secret::SecretBytes,
     state::{
-        Cacheable, ListEntry, MountEntry, Preparation, Transaction,
+        Cacheable, ListEntry, MountEntry, MountTable, Preparation, Transaction,
         tasks::{Task, TaskId},
     },
     token::{CUBBYHOLE, Unsealed, token_hash},
 };
 
-/// The records and tasks of one mount, in a transaction. An engine cannot reach any others.
+/// The records and tasks of one mount, in a transaction. An engine cannot reach those of
+/// other mounts.
 ///
 /// A path is a list of names, such as `["user", "ana"]`. Reads see earlier writes of the transaction,
 /// but listings do not. The writes take effect together, and only if nothing that was read has
@@ -65,6 +67,21 @@ impl<'a> MountView<'a> {
     /// Cluster time of the transaction in milliseconds since the Unix epoch.
     pub fn now_ms(&self) -> u64 {
         self.txn.now_ms()
+    }
+
+    /// Feature level of the cluster: what all its members can read.
+    pub fn feature_level(&self) -> u32 {
+        self.txn.feature_level()
+    }
+
+    /// Returns the entities and groups, which all mounts share.
+    pub fn identity(&mut self) -> Store<'_> {
+        Store::with_cache(self.txn, &self.unsealed.parsed)
+    }
+
+    /// Reads the mount table.
+    pub fn mounts(&mut self) -> Result<MountTable, ApiError> {
+        MountTable::load(self.txn)
     }
 
     /// Reads a record.

@@ -12,3 +12,10 @@ pub fn random() -> String {
 pub fn format(bytes: &[u8; 16]) -> String {
     MountId(*bytes).to_string()
 }
+
+/// Parses a UUID in the form that [`format()`] returns. `None` for any other text.
+pub fn parse(text: &str) -> Option<[u8; 16]> {
+    let mut bytes = [0; 16];
+    hex::decode_to_slice(text.replace('-', ""), &mut bytes).ok()?;
+    (format(&bytes) == text).then_some(bytes)
+}

@@ -8,6 +8,7 @@
 //! permit it.
 
 use std::{
+    borrow::Cow,
     cmp::Reverse,
     collections::{BTreeMap, HashMap},
     sync::Arc,
@@ -18,6 +19,7 @@ use serde_json::{Map, Value};
 use super::{
     param,
     parse::{Capability, CapabilitySet, Policy, Rule, add_values, smaller_limit},
+    template,
 };
 use crate::logical::{Operation, RequestPath};
 
@@ -170,6 +172,10 @@ impl Wild {
 
 /// The access control list of a token, merged from its policies.
 pub struct Acl {
+    /// The policies that the token has through its entity.
+    pub identity_policies: Vec<String>,
+    /// Whether the entity of the token is disabled or deleted. The list then permits nothing.
+    pub is_entity_refused: bool,
     root: bool,
     exact: HashMap<String, Merged>,
     /// Rules with a trailing `*`, by the text before it.
@@ -186,21 +192,20 @@ pub struct Acl {
 
 impl Acl {
     /// Merges policies to an access control list. `resolve` returns the values of their templates.
-    /// Templates have names such as `identity.entity.id`. A rule is ignored if it contains an
-    /// unknown template, or a value that is more than a plain name. If it is a `deny` rule, it
-    /// applies to all names instead.
+    /// Templates have names such as `identity.entity.id`. See [`template`] for the rules.
     pub fn new(policies: &[Arc<Policy>], resolve: impl Fn(&str) -> Option<String>) -> Self {
         let mut merged: BTreeMap<String, Merged> = BTreeMap::new();
         let mut unresolved_denies = Vec::new();
         for policy in policies {
             for rule in &policy.rules {
-                let resolved = resolved(rule, &resolve);
+                let resolved = template::resolved(&policy.name, rule, &resolve);
                 let is_unresolved = resolved.is_none();
                 let path = match resolved {
                     Some(path) => path,
-                    None if rule.denies() => without_templates(&rule.path),
+                    None if rule.denies() => template::for_all_values(rule, &resolve),
                     None => continue,
                 };
+                let path = with_lowercase_name(&path).into_owned();
                 let bare = path.strip_suffix('/').filter(|bare| {
                     rule.denies() && MOUNT_ENDPOINTS.iter().any(|endpoint| bare.starts_with(endpoint))
                 });
@@ -225,6 +230,8 @@ impl Acl {
             }
         }
         let mut acl = Self {
+            identity_policies: Vec::new(),
+            is_entity_refused: false,
             root: policies.iter().any(|policy| policy.name == "root"),
             exact: HashMap::new(),
             prefixes: HashMap::new(),
@@ -350,6 +357,8 @@ impl Acl {
 
     /// Returns the merged rule that applies to a path. `list` is true for a LIST request.
     fn rule(&self, path: &str, list: bool) -> Option<&Merged> {
+        let path = with_lowercase_name(path);
+        let path: &str = &path;
         if let Some(denied) = self.unresolved_deny(path) {
             return Some(denied);
         }
@@ -519,47 +528,13 @@ fn merge(into: &mut Rule, rule: &Rule) {
     into.required_parameters.extend(rule.required_parameters.iter().cloned());
 }
 
-/// Replaces each templated segment of a path with a wildcard.
-/// Used for a `deny` rule whose template has no value for this token, so that the rule denies every
-/// name.
-fn without_templates(path: &str) -> String {
-    // The name of a template can contain a slash.
-    let parts = path.split("{{").enumerate().map(|(at, part)| match part.split_once("}}") {
-        Some((_, after)) if at > 0 => after,
-        _ => part,
-    });
-    let marked = parts.collect::<Vec<_>>().join("{{");
-    let mut segments: Vec<&str> =
-        marked.split('/').map(|segment| if segment.contains("{{") { "+" } else { segment }).collect();
-    if let Some(last) = segments.last_mut().filter(|last| **last == "+" && path.ends_with('*')) {
-        *last = "*";
+/// Returns a path or pattern with the name of an entity or group in lower case.
+///
+/// All spellings name the same one, so a rule must apply to all of them.
+fn with_lowercase_name(path: &str) -> Cow<'_, str> {
+    let below = path.strip_prefix("identity/").and_then(|below| below.split_once('/'));
+    match below.and_then(|(_, rest)| rest.strip_prefix("name/")) {
+        Some(name) => Cow::Owned(format!("{}{}", &path[..path.len() - name.len()], name.to_lowercase())),
+        None => Cow::Borrowed(path),
     }
-    segments.join("/")
-}
-
-/// Returns the path of a rule with the values of its templates.
-/// `None` if a value is unknown or invalid.
-fn resolved(rule: &Rule, resolve: &impl Fn(&str) -> Option<String>) -> Option<String> {
-    if !rule.is_templated() {
-        return Some(rule.path.clone());
-    }
-    let mut out = String::new();
-    let mut rest = rule.path.as_str();
-    while let Some((before, after)) = rest.split_once("{{") {
-        let (name, after) = after.split_once("}}")?;
-        let value = resolve(name.trim())?;
-        // The value must be a single name without wildcards.
-        let plain = !value.is_empty()
-            && !value.contains(['/', '+', '*', ',', '{', '}'])
-            && !matches!(value.as_str(), "." | "..")
-            && !value.chars().any(char::is_control);
-        if !plain {
-            return None;
-        }
-        out.push_str(before);
-        out.push_str(&value);
-        rest = after;
-    }
-    out.push_str(rest);
-    Some(out)
 }

@@ -6,17 +6,18 @@ use keystead_storage::{Cache, RecordKey, Version};
 
 use super::{acl::Acl, parse::Policy, store};
 use crate::{
-    barrier::{Barrier, MountId},
+    barrier::MountId,
+    identity::{Identity, Store, TemplateValue},
     logical::ApiError,
     state::{RecordCache, Transaction, record_key},
-    token::TokenRecord,
+    token::{LoginAlias, TokenRecord, Unsealed},
 };
 
 /// Path of the policy epoch, a record that every change of a policy writes.
 ///
-/// While its version stays the same, cached ACLs are used without reading their policies. No
-/// transaction depends on it, so a change of one policy does not conflict with requests that use
-/// other policies.
+/// While its version stays the same, cached ACLs are used without reading their policies. A
+/// token with few policies does not depend on it, so a change of one policy does not conflict with
+/// requests that use other policies.
 pub const EPOCH_PATH: [&str; 1] = ["policy-epoch"];
 /// Maximum memory for each of the two caches in bytes.
 const MAX_BYTES: usize = 16 << 20;
@@ -24,9 +25,12 @@ const MAX_BYTES: usize = 16 << 20;
 const RULE_BYTES: usize = 500;
 /// Estimated memory for a name and the key of its record in bytes, in addition to the text.
 const NAME_BYTES: usize = 160;
+/// Maximum number of policies that a transaction depends on one by one. With more, it depends on the
+/// policy epoch, so that the cost of a request does not grow with the number of its groups.
+const MAX_DEPENDENCIES: usize = 16;
 
-/// The policies of a token, and its entity id, which can be part of templated paths.
-type AclKey = (Vec<String>, String);
+/// The policies of a token, the id of its entity, and its login, whose metadata templates can use.
+type AclKey = (Vec<String>, String, Option<LoginAlias>);
 
 /// An ACL and the records that it was merged from.
 struct CachedAcl {
@@ -35,6 +39,8 @@ struct CachedAcl {
     epoch: Version,
     /// The records of the policies, with `None` for those that are not stored.
     records: Vec<(RecordKey, Option<Version>)>,
+    /// The records that change with the identity of the token. Each request reads their versions.
+    identity_records: Vec<(RecordKey, Option<Version>)>,
 }
 
 /// Cache of parsed policies and of the ACLs that are merged from them.
@@ -56,19 +62,21 @@ impl Default for PolicyCache {
 }
 
 impl PolicyCache {
-    /// Returns the ACL of a token. The transaction conflicts if one of its policies changes.
+    /// Returns the ACL of a token. The transaction conflicts if its policies or its identity change.
     ///
     /// # Errors
     /// [`ApiError`] if a policy cannot be read.
     pub fn acl(
         &self,
         token: &TokenRecord,
-        barrier: &Barrier,
+        unsealed: &Unsealed,
         txn: &mut Transaction,
     ) -> Result<Arc<Acl>, ApiError> {
-        let (_, epoch) = txn.without_dependency(|txn| self.epoch.versioned(barrier, txn))?;
-        let key = (token.policies.clone(), token.entity_id.clone());
-        if let Some(cached) = self.acls.get(&key).filter(|cached| Some(cached.epoch) == epoch) {
+        let (_, epoch) = txn.without_dependency(|txn| self.epoch.versioned(&unsealed.barrier, txn))?;
+        let key = (token.policies.clone(), token.entity_id.clone(), token.login_alias.clone());
+        if let Some(cached) = self.acls.get(&key).filter(|cached| Some(cached.epoch) == epoch)
+            && are_current(&cached.identity_records, txn)?
+        {
             for (record, version) in &cached.records {
                 match version {
                     Some(_) => txn.depend_on(record.clone(), *version),
@@ -77,32 +85,66 @@ impl PolicyCache {
             }
             return Ok(Arc::clone(&cached.acl));
         }
-        let (mut policies, mut records) = (Vec::new(), Vec::new());
-        for name in &token.policies {
-            if name == "root" {
-                policies.push(Arc::new(Policy { name: name.clone(), rules: Vec::new() }));
-                continue;
-            }
-            let record = record_key(barrier, MountId::VAULT, &["policy", name])?;
-            let version = txn.version(&record)?;
-            policies.extend(self.policy(name, version.filter(|_| !txn.has_written(&record)), txn)?);
-            records.push((record, version));
+        let mut store = Store::with_cache(txn, &unsealed.parsed);
+        let identity = store.identity_of(token)?;
+        let identity_keys =
+            identity.as_ref().map(|found| store.identity_keys(&found.entity.id)).transpose()?;
+        if !token.entity_id.is_empty() && identity.as_ref().is_none_or(|found| found.entity.disabled) {
+            let mut refused = Acl::new(&[], |_| None);
+            refused.is_entity_refused = true;
+            return Ok(Arc::new(refused));
         }
-        let acl = Self::merge(token, policies);
-        if let Some(epoch) = epoch.filter(|_| !records.iter().any(|(record, _)| txn.has_written(record))) {
-            let names: usize = key.0.iter().chain([&key.1]).map(|name| 2 * name.len() + NAME_BYTES).sum();
-            let cached = Arc::new(CachedAcl { acl: Arc::clone(&acl), epoch, records });
+        // These are the versions of the first reads, so they are not newer than the identity.
+        let identity_records: Vec<_> =
+            identity_keys.into_iter().flatten().map(|key| (key.clone(), txn.read_version(&key))).collect();
+        let mut records = Vec::new();
+        let acl =
+            Arc::new(txn.without_dependency(|txn| self.merge(token, identity.as_ref(), &mut records, txn))?);
+        let is_committed =
+            !records.iter().chain(&identity_records).any(|(record, _)| txn.has_written(record));
+        if records.len() > MAX_DEPENDENCIES {
+            records = vec![(record_key(&unsealed.barrier, MountId::VAULT, &EPOCH_PATH)?, epoch)];
+        }
+        for (record, version) in &records {
+            txn.depend_on(record.clone(), *version);
+        }
+        if let Some(epoch) = epoch.filter(|_| is_committed) {
+            let metadata = key.2.iter().flat_map(|login| login.metadata.values().chain([&login.name]));
+            let names = key.0.iter().chain(&acl.identity_policies).chain([&key.1]).chain(metadata);
+            let names: usize = names.map(|name| 2 * name.len() + NAME_BYTES).sum();
+            let cached = Arc::new(CachedAcl { acl: Arc::clone(&acl), epoch, records, identity_records });
             self.acls.insert(key, cached, (acl.rules() + 1) * RULE_BYTES + names);
         }
         Ok(acl)
     }
 
-    fn merge(token: &TokenRecord, policies: Vec<Arc<Policy>>) -> Arc<Acl> {
-        let resolve = |name: &str| match name {
-            "identity.entity.id" => Some(token.entity_id.clone()),
-            _ => None,
-        };
-        Arc::new(Acl::new(&policies, resolve))
+    /// Merges the policies of a token and of its identity. Adds their records to `records`.
+    fn merge(
+        &self,
+        token: &TokenRecord,
+        identity: Option<&Identity>,
+        records: &mut Vec<(RecordKey, Option<Version>)>,
+        txn: &mut Transaction,
+    ) -> Result<Acl, ApiError> {
+        let identity_policies = identity.map(Identity::policies).unwrap_or_default();
+        let additional = identity_policies.iter().filter(|name| !token.policies.contains(name));
+        let mut policies = Vec::new();
+        for name in token.policies.iter().chain(additional) {
+            if name == "root" {
+                policies.push(Arc::new(Policy { name: name.clone(), rules: Vec::new() }));
+                continue;
+            }
+            let record = record_key(txn.barrier(), MountId::VAULT, &["policy", name])?;
+            let version = txn.version(&record)?;
+            policies.extend(self.policy(name, version.filter(|_| !txn.has_written(&record)), txn)?);
+            records.push((record, version));
+        }
+        let mut acl = Acl::new(&policies, |name| match identity?.resolve(name)? {
+            TemplateValue::Text(text) => Some(text),
+            TemplateValue::List(_) | TemplateValue::Map(_) => None,
+        });
+        acl.identity_policies = identity_policies;
+        Ok(acl)
     }
 
     /// Returns a policy, from the cache if that has the committed `version` of its record.
@@ -142,4 +184,14 @@ impl PolicyCache {
         self.acls.clear();
         self.policies.clear();
     }
+}
+
+/// Whether records have these versions. The transaction depends on those that were compared.
+fn are_current(records: &[(RecordKey, Option<Version>)], txn: &mut Transaction) -> Result<bool, ApiError> {
+    for (record, version) in records {
+        if txn.has_written(record) || txn.version(record)? != *version {
+            return Ok(false);
+        }
+    }
+    Ok(true)
 }

@@ -15,6 +15,7 @@ mod param;
 mod parse;
 pub mod password_policies;
 pub(crate) mod store;
+mod template;
 
 #[cfg(test)]
 mod model_tests;

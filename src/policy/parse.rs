@@ -142,6 +142,8 @@ pub struct Rule {
     pub min_wrapping_ttl_s: u64,
     /// Maximum lifetime of the wrapping token in seconds. 0 means no maximum.
     pub max_wrapping_ttl_s: u64,
+    /// Whether the value of a template in the path may have several segments.
+    pub allows_slashes: bool,
     /// An argument that the block sets twice. Both values apply.
     pub repeated_argument: Option<String>,
 }
@@ -168,20 +170,6 @@ pub struct Policy {
 }
 
 impl Policy {
-    /// Returns warnings about rules with identity templates, which have no values yet.
-    pub fn warnings(&self) -> Vec<String> {
-        // The policy `default` has templates below `identity/`, where no path exists.
-        let is_relevant = |rule: &&Rule| rule.is_templated() && !rule.path.starts_with("identity/");
-        let warning = |rule: &Rule| {
-            let effect = match rule.denies() {
-                true => "this rule denies the path for every value of the template",
-                false => "this rule has no effect: it grants nothing, and does not limit a broader rule",
-            };
-            format!("path \"{}\": identity templates are not supported yet, so {effect}", rule.path)
-        };
-        self.rules.iter().filter(is_relevant).map(warning).take(MAX_WARNINGS).collect()
-    }
-
     /// Returns an error if a rule sets an argument twice, or its path has an unbalanced `{{` or `}}`.
     /// [`Policy::parse`] accepts both because earlier releases stored such policies. Rules with
     /// such a path match nothing.
@@ -215,10 +203,11 @@ impl Policy {
 #[error("failed to parse policy: {0}")]
 pub struct PolicyError(String);
 
-/// Maximum number of warnings about a policy.
-const MAX_WARNINGS: usize = 10;
+/// The key with which a rule accepts `/` in the values of its templates. The name is OpenBao's.
+pub(super) const ALLOW_SLASHES: &str = "allow_slashes_in_identity_templates";
 
-const KEYS: [&str; 11] = [
+const KEYS: [&str; 12] = [
+    ALLOW_SLASHES,
     "comment",
     "capabilities",
     "subscribe_event_types",
@@ -338,6 +327,10 @@ fn parse_rule(path: &str, line: u32, body: Vec<Item>) -> Result<Rule, PolicyErro
             "max_wrapping_ttl" => {
                 let max_s = seconds(value).ok_or_else(|| wrong(format!("error parsing {key}")))?;
                 rule.max_wrapping_ttl_s = smaller_limit(rule.max_wrapping_ttl_s, max_s);
+            }
+            ALLOW_SLASHES => {
+                let allows = text(value).and_then(|text| text.parse().ok());
+                rule.allows_slashes = allows.ok_or_else(|| wrong(format!("{key} must be true or false")))?;
             }
             // It limits only the capability `subscribe`.
             "subscribe_event_types" => {}

@@ -122,12 +122,12 @@ pub(crate) fn write(request: &Request, fields: PolicyFields, txn: &mut Transacti
     }
     let decoded = STANDARD.decode(&sent).ok().and_then(|bytes| String::from_utf8(bytes).ok());
     let text = decoded.unwrap_or(sent);
-    let read = Policy::parse(name, &text).and_then(|policy| policy.check_new().map(|()| policy.warnings()));
-    let mut warnings = read.map_err(|error| ApiError::invalid(error.to_string()))?;
+    let read = Policy::parse(name, &text).and_then(|policy| policy.check_new());
+    read.map_err(|error| ApiError::invalid(error.to_string()))?;
     txn.store(&["policy", name], &PolicyText(text))?;
     touch_epoch(txn)?;
     let lowered = !request.path.sent().starts_with(request.path.as_str());
-    warnings.extend(lowered.then(|| format!("policy name was converted to lowercase: {name}")));
+    let warnings = Vec::from_iter(lowered.then(|| format!("policy name was converted to lowercase: {name}")));
     Ok(ResponseBody::NoContent.with_warnings(warnings))
 }
 

@@ -356,6 +356,11 @@ impl Transaction {
         Ok(version)
     }
 
+    /// Returns the version that the first read of a record has seen. `None` if it found no record.
+    pub fn read_version(&self, key: &RecordKey) -> Option<Version> {
+        self.records.get(key).copied().flatten()
+    }
+
     /// Makes the commit fail unless this record, which came from a cache, still has `version`.
     /// The cached version must be as new as the start of the transaction.
     pub fn depend_on(&mut self, key: RecordKey, version: Option<Version>) {

@@ -12,6 +12,7 @@ use crate::{
     logical::{
         ApiError,
         fields::{Pairs, Seconds},
+        glob_matches,
     },
     secret::SecretString,
     state::LeaseLimits,
@@ -48,8 +49,9 @@ pub(crate) struct CreateRequest {
     display_name: String,
     /// Type of the token: service or batch.
     r#type: String,
-    /// Not supported. It must be empty.
-    entity_alias: String,
+    /// The token belongs to the entity that has this alias at auth/token. It needs a role whose
+    /// allowed_entity_aliases has the name.
+    pub entity_alias: String,
 }
 
 /// The sender of a request to create a token: its own token, its rights, and the role that it uses.
@@ -83,7 +85,13 @@ impl CreateRequest {
         let num_uses = u64::try_from(self.num_uses)
             .map_err(|_| ApiError::invalid("number of uses cannot be negative"))?;
         if !self.entity_alias.is_empty() {
-            return Err(ApiError::invalid("entity aliases are not supported"));
+            let role = role.ok_or_else(|| {
+                ApiError::invalid("'entity_alias' is only allowed in combination with token role")
+            })?;
+            let name = self.entity_alias.to_lowercase();
+            if !role.allowed_entity_aliases.iter().any(|glob| glob_matches(glob, &name)) {
+                return Err(ApiError::invalid("invalid 'entity_alias' value"));
+            }
         }
         let explicit_max_ttl_s = positive("explicit_max_ttl", self.explicit_max_ttl)?;
         let period_s = positive("period", self.period)?;
@@ -143,7 +151,8 @@ impl CreateRequest {
         request.display_name = display_name(&self.display_name);
         request.meta = self.meta.clone().unwrap_or_default().0;
         request.role = creator.role.map(|(name, _)| name.to_owned()).unwrap_or_default();
-        if !orphan {
+        if !orphan && self.entity_alias.is_empty() {
+            request.login_alias.clone_from(&creator.parent.login_alias);
             request.entity_id.clone_from(&creator.parent.entity_id);
         }
         if token_type == TokenType::Batch {

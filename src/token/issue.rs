@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
-    AccessorTarget, TokenHash, TokenRecord, TokenType, batch, path_of, random_base62, random_token,
-    token_hash,
+    AccessorTarget, LoginAlias, TokenHash, TokenRecord, TokenType, batch, path_of, random_base62,
+    random_token, token_hash,
 };
 use crate::{
     barrier::MountId,
@@ -69,6 +69,8 @@ pub struct TokenRequest {
     pub parent: Option<TokenHash>,
     /// The id of the entity that the token belongs to.
     pub entity_id: String,
+    /// The login that creates the token, or has created its parent.
+    pub login_alias: Option<LoginAlias>,
     /// The token role that creates it, or the role or user of a login.
     pub role: String,
     /// The token itself, if the caller may choose it.
@@ -98,6 +100,7 @@ impl TokenRequest {
             limits,
             parent: None,
             entity_id: String::new(),
+            login_alias: None,
             role: String::new(),
             id: None,
         }
@@ -123,7 +126,7 @@ pub fn normalize_policies(policies: &[String], with_default: bool) -> Vec<String
 }
 
 /// Returns names in lower case, sorted, without duplicates and without empty names.
-pub(super) fn normalize_names<'a>(names: impl IntoIterator<Item = &'a String>) -> Vec<String> {
+pub(crate) fn normalize_names<'a>(names: impl IntoIterator<Item = &'a String>) -> Vec<String> {
     let names = names.into_iter().map(|name| name.trim().to_lowercase());
     names.filter(|name| !name.is_empty()).collect::<BTreeSet<_>>().into_iter().collect()
 }
@@ -189,6 +192,7 @@ pub fn issue(
         mount: request.mount,
         revoked: false,
         quota: None,
+        login_alias: request.login_alias,
     };
     record.quota = unsealed.leases.check(&record, txn)?;
     let token = if batch {

@@ -22,6 +22,7 @@ mod issue;
 mod revoke;
 mod roles;
 mod unsealed;
+mod versions;
 
 #[cfg(test)]
 pub(crate) use batch::{open as open_batch, seal as seal_batch};
@@ -31,7 +32,7 @@ pub(crate) use find::{
     MAX_ANCESTORS, find_by_accessor, find_by_hash, find_by_token, hash_by_accessor, is_descendant,
 };
 pub use issue::{TokenRequest, issue, normalize_policies};
-pub(crate) use issue::{describe_token, records, renewed_ttl, store_renewed};
+pub(crate) use issue::{describe_token, normalize_names, records, renewed_ttl, store_renewed};
 pub(crate) use revoke::CUBBYHOLE;
 pub(crate) use revoke::{consume_use, delete_revoked, revoke, revoke_orphan, revoked_with_data};
 pub(crate) use roles::{ROLES, RoleFields, TokenRole};
@@ -39,9 +40,10 @@ pub use unsealed::Unsealed;
 
 use std::collections::BTreeMap;
 
+use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bincode::{Decode, Encode};
 use hmac::{Hmac, KeyInit, Mac};
-use sha2::Sha256;
+use sha2::{Digest as _, Sha256};
 use zeroize::ZeroizeOnDrop;
 
 use super::{
@@ -138,8 +140,20 @@ pub struct TokenRecord {
     pub revoked: bool,
     /// The lease count quota that counts the token.
     pub quota: Option<QuotaId>,
+    /// The login that created the token or its ancestor. `None` without an entity.
+    pub login_alias: Option<LoginAlias>,
 }
-record!(TokenRecord, TOKEN);
+
+/// The alias of an entity as one login has seen it. Later logins do not change it.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Encode, Decode)]
+pub struct LoginAlias {
+    /// The accessor of the auth mount.
+    pub mount_accessor: String,
+    /// The name of the client at this mount.
+    pub name: String,
+    /// What the auth method knew about the client, such as claims.
+    pub metadata: BTreeMap<String, String>,
+}
 
 /// The record that leads from an accessor to its token.
 #[derive(Encode, Decode)]
@@ -184,6 +198,7 @@ impl TokenRecord {
             mount: None,
             revoked: false,
             quota: None,
+            login_alias: None,
         }
     }
 
@@ -195,6 +210,14 @@ impl TokenRecord {
     /// Role or user name of the login that issued the token. `None` if no login issued it.
     pub fn login_role(&self) -> Option<&str> {
         self.mount.map(|_| self.role.as_str())
+    }
+
+    /// Vault's id of a client: the id of its entity, or else a hash of its policies and namespace.
+    pub fn client_id(&self) -> String {
+        if !self.entity_id.is_empty() {
+            return self.entity_id.clone();
+        }
+        STANDARD.encode(Sha256::digest(format!("{}\0root", self.policies.join("\x7f"))))
     }
 
     /// Whether the token has no parent.

@@ -54,7 +54,7 @@ pub(crate) struct RoleFields {
     disallowed_policies: Option<Vec<String>>,
     /// Patterns of policies that tokens must not have.
     disallowed_policies_glob: Option<Vec<String>>,
-    /// Stored and shown, without an effect.
+    /// Names that a request can send as entity_alias. "*" in a name matches any text.
     allowed_entity_aliases: Option<Vec<String>>,
     /// If true, tokens have no parent.
     orphan: Option<bool>,

@@ -176,7 +176,8 @@ fn login(request: &EngineRequest<'_>, fields: LoginFields, view: &mut MountView)
         return Err(ApiError::PermissionDenied);
     }
     token.meta.insert("role_name".to_owned(), role.name);
-    login_response(request, Login::new(role.role_id.clone(), token), view)
+    let alias_metadata = token.meta.clone();
+    login_response(request, Login { alias_metadata, ..Login::new(role.role_id.clone(), token) }, view)
 }
 
 /// Checks the secret ID of a login. Wrong ones count towards the lockout of the role.

@@ -20,6 +20,7 @@ use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, pem::PemOb
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::{Map, Value};
+use sha2::{Digest as _, Sha256};
 use x509_parser::prelude::{CertificateRevocationList, FromDer, X509Certificate};
 
 use self::role::{Role, common_name, extension_texts};
@@ -339,9 +340,8 @@ fn login(request: &EngineRequest<'_>, fields: LoginFields, view: &mut MountView)
     let mut token = role.token.token_request(&role.name, request);
     token.meta = metadata(der, &role);
     token.display_name = role.display_name;
-    login_response(
-        request,
-        Login::new(token.meta.get("common_name").cloned().unwrap_or_default(), token),
-        view,
-    )
+    // Certificates without a common name must not share one entity.
+    let name = token.meta.get("common_name").filter(|name| !name.is_empty()).cloned();
+    let alias = name.unwrap_or_else(|| format!("sha256:{}", hex::encode(Sha256::digest(der))));
+    login_response(request, Login::new(alias, token), view)
 }

@@ -218,7 +218,11 @@ impl Authenticated {
             let creates = core.is_audited(unsealed, txn)? && core.creates(request, route, unsealed, txn)?;
             return Ok(Authorized { caller, access, sudo: false, creates });
         }
-        let acl = core.policies.acl(record, &unsealed.barrier, txn)?;
+        let acl = core.policies.acl(record, unsealed, txn)?;
+        if acl.is_entity_refused {
+            metrics::counter!("keystead_core_denied_total").increment(1);
+            return Err(refused(route, ApiError::unauthenticated()));
+        }
         // A root token may create and update. Audit entries say which it was.
         let writes = request.operation == Operation::Update;
         let matters = writes && (!acl.is_root() || core.is_audited(unsealed, txn)?);

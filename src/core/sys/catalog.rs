@@ -68,8 +68,7 @@ const ENTERPRISE: [&str; 13] = [
 ];
 
 /// Paths of Vault's free edition that are missing here, and the name of the feature.
-const MISSING_PATHS: [(&str, &str); 9] = [
-    ("identity", "identity"),
+const MISSING_PATHS: [(&str, &str); 8] = [
     ("sys/config/ui", "the web interface"),
     ("sys/events", "event notification"),
     ("sys/internal/counters", "this counter"),
@@ -201,7 +200,6 @@ mod tests {
     #[test]
     fn missing_features_are_named() {
         for (error, text) in [
-            (missing_path("identity/entity/id/x"), "identity is not supported yet"),
             (missing_path("sys/monitor"), "sys/monitor is not supported yet"),
             (missing_path("sys/namespaces/x"), "enterprise-only feature"),
             (missing_path("sys/namespacesx"), "unsupported path"),

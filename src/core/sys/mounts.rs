@@ -248,7 +248,7 @@ impl Core {
         txn: &mut Transaction,
     ) -> Result<Option<Arc<Acl>>, ApiError> {
         match audited.caller() {
-            Caller::Holder(record) => self.policies.acl(record, &unsealed.barrier, txn).map(Some),
+            Caller::Holder(record) => self.policies.acl(record, unsealed, txn).map(Some),
             Caller::Anonymous => Ok(None),
         }
     }

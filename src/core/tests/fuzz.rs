@@ -117,7 +117,7 @@ fn fuzz_tokens() {
         let Some((tag, bytes)) = input.split_first() else { return };
         if tag % 2 == 1 {
             let Ok(read) = TokenRecord::from_bytes(bytes) else { return };
-            assert_eq!(TokenRecord::from_bytes(&read.to_bytes(1).expect("encodes")), Ok(read));
+            assert_eq!(TokenRecord::from_bytes(&read.to_bytes(4).expect("encodes")), Ok(read));
             return;
         }
         let Ok(text) = std::str::from_utf8(bytes) else { return };

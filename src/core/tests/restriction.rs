@@ -496,8 +496,8 @@ async fn templated_deny_beats_every_other_rule() {
         assert_eq!(client.read(path).await, Err(ApiError::PermissionDenied), "{path}");
     }
     assert_eq!(client.read("secret/data/ann/a").await, Err(ApiError::NotFound));
-    let written = root(&node).write("sys/policies/acl/p", json!({ "policy": rules })).await.unwrap();
-    assert!(logical(written).warnings[0].contains("identity templates are not supported yet"));
+    let written = root(&node).write("sys/policies/acl/p", json!({ "policy": rules })).await;
+    assert_eq!(written, Ok(ResponseBody::NoContent));
     let default = node.data("sys/policies/acl/default").await;
     assert_eq!(root(&node).write("sys/policies/acl/default", default).await, Ok(ResponseBody::NoContent));
 }

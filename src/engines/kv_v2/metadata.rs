@@ -20,11 +20,12 @@ use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use bincode::{Decode, Encode};
 use serde_json::{Map, Value, json};
 
+use super::authors::Authors;
 use crate::{
     framework::MountView,
     logical::{
         ApiError, json,
-        record::{kind, record},
+        record::{Record, kind, record},
         time::{go_duration, rfc3339},
     },
     secret::{SecretBytes, random_array},
@@ -82,8 +83,63 @@ pub(super) struct Metadata {
     pub custom: Option<BTreeMap<String, String>>,
     /// The versions from `first_version` to `current_version`, without gaps.
     pub versions: Vec<VersionMeta>,
+    /// Who has written and deleted them.
+    pub authors: Authors,
 }
-record!(Metadata, KV2_META);
+
+/// Version 1 of [`Metadata`], which has no authors.
+#[derive(Encode, Decode)]
+pub(super) struct MetadataV1 {
+    id: Id,
+    created_ms: u64,
+    updated_ms: u64,
+    current_version: u64,
+    first_version: u64,
+    max_versions: u64,
+    cas_required: bool,
+    delete_version_after_s: i64,
+    custom: Option<BTreeMap<String, String>>,
+    versions: Vec<VersionMeta>,
+}
+record!(MetadataV1, KV2_META);
+
+impl Record for Metadata {
+    type Previous = MetadataV1;
+    const FEATURE_LEVEL: u32 = 4;
+
+    fn upgrade(old: MetadataV1) -> Self {
+        Self {
+            id: old.id,
+            created_ms: old.created_ms,
+            updated_ms: old.updated_ms,
+            current_version: old.current_version,
+            first_version: old.first_version,
+            max_versions: old.max_versions,
+            cas_required: old.cas_required,
+            delete_version_after_s: old.delete_version_after_s,
+            custom: old.custom,
+            versions: old.versions,
+            authors: Authors::default(),
+        }
+    }
+
+    /// Drops the authors, because writes must go on during an upgrade.
+    fn downgrade(&self) -> Option<MetadataV1> {
+        let new = self.clone();
+        Some(MetadataV1 {
+            id: new.id,
+            created_ms: new.created_ms,
+            updated_ms: new.updated_ms,
+            current_version: new.current_version,
+            first_version: new.first_version,
+            max_versions: new.max_versions,
+            cas_required: new.cas_required,
+            delete_version_after_s: new.delete_version_after_s,
+            custom: new.custom,
+            versions: new.versions,
+        })
+    }
+}
 
 /// Versions that are deleted for clients, but whose data still has to be deleted.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
@@ -134,6 +190,7 @@ impl Metadata {
             delete_version_after_s: 0,
             custom: None,
             versions: Vec::new(),
+            authors: Authors::default(),
         }
     }
 
@@ -283,6 +340,7 @@ impl Metadata {
         let to = from + excess as u64 - 1;
         self.versions.drain(..excess);
         self.first_version = to + 1;
+        self.authors.forget_before(self.first_version);
         self.delete_v1_secret(key, from, view)?;
         discard(self.id, from, to, view)
     }
@@ -318,7 +376,9 @@ impl Metadata {
             .zip(&self.versions)
             .map(|(number, version)| {
                 let json = json!({
+                    "created_by": self.authors.created_by(number),
                     "created_time": rfc3339(version.created_ms),
+                    "deleted_by": self.authors.deleted_by(number),
                     "deletion_time": version.deletion_time(),
                     "destroyed": version.destroyed,
                 });
@@ -331,6 +391,7 @@ impl Metadata {
             ("current_version", self.current_version.into()),
             ("custom_metadata", self.custom_json()),
             ("delete_version_after", go_duration(self.delete_version_after_s).into()),
+            ("last_updated_by", self.authors.last_updated_by()),
             ("max_versions", self.max_versions.into()),
             ("oldest_version", self.oldest_version().into()),
             ("updated_time", rfc3339(self.updated_ms).into()),
@@ -388,7 +449,6 @@ fn meta_path<'a>(key: &[&'a str]) -> Vec<&'a str> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::logical::record::Record;
 
     #[test]
     fn times_survive_storage_as_differences() {

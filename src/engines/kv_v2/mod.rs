@@ -1,5 +1,6 @@
 //! KV version 2: versions, check-and-set, soft deletion and destruction.
 
+mod authors;
 mod metadata;
 
 use std::{collections::BTreeMap, sync::LazyLock};
@@ -8,7 +9,10 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
-use self::metadata::{Config, Metadata};
+use self::{
+    authors::Author,
+    metadata::{Config, Metadata},
+};
 use crate::{
     framework::{
         Access, Description, Engine, EngineRequest, MountView, dispatch, list_response, reads, route,
@@ -24,6 +28,7 @@ use crate::{
     },
     secret::{SecretBytes, SecretString},
     state::MountEntry,
+    token::TokenRecord,
 };
 
 const AREAS: [&str; 6] = ["data", "metadata", "delete", "undelete", "destroy", "subkeys"];
@@ -280,6 +285,7 @@ fn write_config(_request: &EngineRequest<'_>, fields: ConfigFields, view: &mut M
 struct Key<'a> {
     segments: Vec<&'a str>,
     data: &'a Map<String, Value>,
+    caller: Option<&'a TokenRecord>,
 }
 
 /// A change of versions by number.
@@ -299,7 +305,15 @@ enum Version {
 
 impl<'a> Key<'a> {
     fn new(request: &EngineRequest<'a>) -> Self {
-        Self { segments: segments(request.param("path")).collect(), data: &request.original.data }
+        Self {
+            segments: segments(request.param("path")).collect(),
+            data: &request.original.data,
+            caller: request.caller,
+        }
+    }
+
+    fn author(&self, operation: &str) -> Option<Author> {
+        self.caller.map(|token| Author::new(token, operation))
     }
 
     fn metadata(&self, view: &mut MountView) -> Result<Option<Metadata>, ApiError> {
@@ -382,8 +396,9 @@ impl<'a> Key<'a> {
         let config = Config::load(view)?;
         let meta = self.metadata(view)?;
         self.check_and_set(&fields, &config, meta.as_ref())?;
+        let operation = if meta.is_some() { "update" } else { "create" };
         let meta = meta.unwrap_or_else(|| Metadata::new(view.now_ms()));
-        self.write_version(meta, &config, data, view)
+        self.write_version(meta, &config, data, operation, view)
     }
 
     fn patch(&self, fields: WriteFields, view: &mut MountView) -> HandlerResult {
@@ -398,7 +413,7 @@ impl<'a> Key<'a> {
             }
         };
         merge(&mut data, patch);
-        self.write_version(meta, &config, &data, view)
+        self.write_version(meta, &config, &data, "patch", view)
     }
 
     fn write_version(
@@ -406,9 +421,11 @@ impl<'a> Key<'a> {
         mut meta: Metadata,
         config: &Config,
         data: &Value,
+        operation: &str,
         view: &mut MountView,
     ) -> HandlerResult {
         let number = meta.add_version(config, view.now_ms());
+        meta.authors.add_creation(number, self.author(operation));
         meta.write(number, to_json_bytes(data), view)?;
         meta.delete_excess_versions(&self.segments, config, view)?;
         meta.store(&self.segments, view)?;
@@ -454,6 +471,7 @@ impl<'a> Key<'a> {
         let number = meta.current_version;
         if let Some(version) = meta.version_mut(number).filter(|v| !v.destroyed && !v.is_deleted(now_ms)) {
             version.deletion_ms = now_ms;
+            meta.authors.add_deletion(number, true, self.author("delete"));
             meta.updated_ms = now_ms;
             meta.store(&self.segments, view)?;
         }
@@ -485,7 +503,14 @@ impl<'a> Key<'a> {
             };
             match change {
                 Change::Delete if version.is_deleted(now_ms) => {}
-                Change::Delete | Change::Undelete => version.deletion_ms = deletion_ms,
+                Change::Delete | Change::Undelete => {
+                    version.deletion_ms = deletion_ms;
+                    meta.authors.add_deletion(
+                        number,
+                        matches!(change, Change::Delete),
+                        self.author("update"),
+                    );
+                }
                 Change::Destroy => {
                     version.destroyed = true;
                     meta.delete_data(&self.segments, number, view)?;

@@ -108,7 +108,7 @@ fn check_policies(
     if policies.is_empty() || policies == ["root"] {
         return Err(ApiError::invalid("an access key needs at least one policy, and cannot have \"root\""));
     }
-    let acl = call.core.policies.acl(creator, &call.unsealed.barrier, txn)?;
+    let acl = call.core.policies.acl(creator, call.unsealed, txn)?;
     let path = RequestPath::from_decoded("auth/token/create".to_owned()).expect("the path is valid");
     let may_give_all = acl.is_root() || acl.capabilities(&path).contains(&"sudo");
     if !may_give_all && !policies.iter().all(|name| creator.policies.contains(name)) {

@@ -128,15 +128,23 @@ impl UncheckedCall<'_> {
         };
         let mounts = core.mounts.table(&unsealed.barrier, txn)?;
         let allowed = refused.is_none();
-        let granting_policies = match token.as_ref().filter(|_| allowed) {
-            Some(record) => {
-                let acl = core.policies.acl(record, &unsealed.barrier, txn)?;
-                acl.granting_policies(&request.path, request.operation, creates)
-            }
+        let acl = token.as_ref().map(|record| core.policies.acl(record, unsealed, txn)).transpose()?;
+        let granting_policies = match acl.as_ref().filter(|_| allowed) {
+            Some(acl) => acl.granting_policies(&request.path, request.operation, creates),
             None => Vec::new(),
         };
+        let identity_policies = acl.map(|acl| acl.identity_policies.clone()).unwrap_or_default();
         let log_index = txn.start_index();
-        let audited = AuditContext { token, creates, allowed, granting_policies, mounts, table, log_index };
+        let audited = AuditContext {
+            token,
+            creates,
+            allowed,
+            granting_policies,
+            identity_policies,
+            mounts,
+            table,
+            log_index,
+        };
         core.audit.record_request(audited, request, &context.audit, refused);
         Ok(())
     }

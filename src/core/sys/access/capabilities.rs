@@ -169,7 +169,7 @@ fn capabilities(
     txn: &mut Transaction,
 ) -> HandlerResult {
     let Call { core, unsealed, .. } = *call;
-    let acl = core.policies.acl(record, &unsealed.barrier, txn)?;
+    let acl = core.policies.acl(record, unsealed, txn)?;
     let mounts = core.mounts.table(&unsealed.barrier, txn)?;
     let mut data = Map::new();
     // Every token may send this request, with up to 100,000 paths.
@@ -223,7 +223,7 @@ fn explain(
         let reason = "the token does not exist, has expired or was revoked";
         return Ok(ResponseBody::data(json::object([("allowed", false.into()), ("reason", reason.into())])));
     };
-    let acl = core.policies.acl(&record, &unsealed.barrier, txn)?;
+    let acl = core.policies.acl(&record, unsealed, txn)?;
     let empty = Map::new();
     let parameters = fields.parameters.object(&request.data)?.unwrap_or(&empty);
     let wrap_ttl_s = fields.wrap_ttl.and_then(|seconds| u64::try_from(seconds.0).ok());
@@ -250,7 +250,7 @@ fn explain(
 fn resultant_acl(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> HandlerResult {
     let Call { core, caller, unsealed, .. } = *call;
     let Caller::Holder(record) = caller.caller() else { return Err(ApiError::unauthenticated()) };
-    let acl = core.policies.acl(record, &unsealed.barrier, txn)?;
+    let acl = core.policies.acl(record, unsealed, txn)?;
     let data = match acl.is_root() {
         true => json!({ "chroot_namespace": "", "root": true }),
         false => json!({

@@ -14,12 +14,13 @@ use crate::{
         registry,
     },
     framework::{EngineRequest, MountView, list_response},
+    identity::{self, Store},
     logical::{
-        ApiError, HandlerResult, Logical,
+        ApiError, Auth, HandlerResult, Logical,
         Operation::{Delete, List, Read, Update},
         Request, ResponseBody,
         fields::{NoFields, Ttl},
-        record::kind,
+        record::{kind, upgrade_needed},
         time::rfc3339,
     },
     policy,
@@ -225,22 +226,59 @@ fn invalid_accessor() -> ApiError {
 }
 
 fn lookup(call: &Call<'_>, subject: &Subject, txn: &mut Transaction) -> HandlerResult {
-    let now_ms = txn.now_ms();
     if let (Subject::Own(token), Caller::Holder(record)) = (subject, call.caller.caller()) {
         // This request is a use of the token, too, and may be the last.
         let uses_left = record.uses_left.saturating_sub(1);
         let shown = TokenRecord { uses_left, ..without_revoked_parent(record, call.unsealed, txn)? };
-        return Ok(ResponseBody::data(token_data(token.expose(), &shown, now_ms)));
+        return lookup_response(call, token.expose(), &shown, txn);
     }
     let record = subject.valid_record(call, txn)?;
     let record = record.map(|record| without_revoked_parent(&record, call.unsealed, txn)).transpose()?;
     match (subject, record) {
         (Subject::Accessor(_), None) => Err(invalid_accessor()),
         (_, None) => Err(ApiError::Forbidden("bad token".to_owned())),
-        (Subject::Accessor(_), Some(record)) => Ok(ResponseBody::data(token_data("", &record, now_ms))),
+        (Subject::Accessor(_), Some(record)) => lookup_response(call, "", &record, txn),
         (Subject::Sent(token) | Subject::Own(token), Some(record)) => {
-            Ok(ResponseBody::data(token_data(token.expose(), &record, now_ms)))
+            lookup_response(call, token.expose(), &record, txn)
         }
+    }
+}
+
+fn lookup_response(call: &Call<'_>, id: &str, record: &TokenRecord, txn: &mut Transaction) -> HandlerResult {
+    let mut data = token_data(id, record, txn.now_ms());
+    let acl = call.core.policies.acl(record, call.unsealed, txn)?;
+    if !acl.identity_policies.is_empty() {
+        data.insert("identity_policies".to_owned(), acl.identity_policies.clone().into());
+        data.insert("external_namespace_policies".to_owned(), Map::new().into());
+    }
+    Ok(ResponseBody::data(data))
+}
+
+/// Adds the policies of a token's entity to the description of the token.
+fn with_identity(
+    mut auth: Auth,
+    record: &TokenRecord,
+    unsealed: &Unsealed,
+    txn: &mut Transaction,
+) -> Result<Auth, ApiError> {
+    if let Some(identity) = Store::with_cache(txn, &unsealed.parsed).identity_of(record)? {
+        identity.add_policies(&mut auth);
+    }
+    Ok(auth)
+}
+
+/// Returns the id of the entity that has an alias at `auth/token`. Creates it if there is none.
+fn entity_of_alias(call: &Call<'_>, alias: &str, txn: &mut Transaction) -> Result<String, ApiError> {
+    if txn.feature_level() < identity::FEATURE_LEVEL {
+        return Err(upgrade_needed(txn.feature_level(), identity::FEATURE_LEVEL));
+    }
+    let table = call.core.mounts.table(&call.unsealed.barrier, txn)?;
+    let mount = table.at("auth/token/").ok_or_else(|| ApiError::NoRoute("auth/token/".to_owned()))?;
+    match Store::new(txn).entity_for_alias(&mount.accessor, alias) {
+        Err(ApiError::Forbidden(_)) => {
+            Err(ApiError::Forbidden("entity from given entity alias is disabled".to_owned()))
+        }
+        found => found.map(|entity| entity.id),
     }
 }
 
@@ -278,7 +316,7 @@ fn renew(call: &Call<'_>, subject: Subject, sent: IncrementField, txn: &mut Tran
     if txn.get(MountId::VAULT, &[&path[0], &path[1]], kind::TOKEN)?.is_some() {
         store_renewed(&renewed, &record, hash, txn)?;
     }
-    let auth = describe_token(&shown, &renewed, ttl_s);
+    let auth = with_identity(describe_token(&shown, &renewed, ttl_s), &renewed, unsealed, txn)?;
     Ok(ResponseBody::Logical(Logical { auth: Some(Box::new(auth)), warnings, ..Logical::default() }))
 }
 
@@ -332,7 +370,7 @@ fn create(call: &Call<'_>, asked: CreateRequest, txn: &mut Transaction) -> Handl
     };
     let parent_hash = token_hash(&unsealed.token_key, parent_token).ok_or(ApiError::InvalidToken)?;
     let limits = core.token_limits(unsealed, txn)?;
-    let wanted = asked.authorize(&Creator {
+    let mut wanted = asked.authorize(&Creator {
         parent,
         parent_hash,
         sudo: call.caller.has_sudo(),
@@ -340,6 +378,9 @@ fn create(call: &Call<'_>, asked: CreateRequest, txn: &mut Transaction) -> Handl
         role: role.as_ref().map(|role| (role_name, role)),
         limits,
     })?;
+    if !asked.entity_alias.is_empty() {
+        wanted.entity_id = entity_of_alias(call, &asked.entity_alias, txn)?;
+    }
     let issued = issue(txn, unsealed, wanted)?;
     let mut warnings = issued.warnings.clone();
     for name in &issued.record.policies {
@@ -354,7 +395,7 @@ fn create(call: &Call<'_>, asked: CreateRequest, txn: &mut Transaction) -> Handl
                 .to_owned(),
         );
     }
-    let mut auth = issued.auth();
+    let mut auth = with_identity(issued.auth(), &issued.record, unsealed, txn)?;
     // As in Vault, empty metadata of the request is an empty object, not null.
     if asked.meta.is_some() {
         auth.metadata.get_or_insert_default();

@@ -1,0 +1,104 @@
+//! The versions of the stored [`TokenRecord`].
+
+use std::collections::BTreeMap;
+
+use bincode::{Decode, Encode};
+
+use super::{TokenHash, TokenRecord, TokenType};
+use crate::{
+    barrier::MountId,
+    logical::record::{Record, record},
+    quota::lease_count::QuotaId,
+};
+
+/// Version 1, which has no `login_alias`.
+#[derive(Encode, Decode)]
+pub struct TokenRecordV1 {
+    token_type: TokenType,
+    accessor: String,
+    policies: Vec<String>,
+    display_name: String,
+    path: String,
+    created_ms: u64,
+    renewed_ms: Option<u64>,
+    expires_ms: Option<u64>,
+    due_minute: Option<u64>,
+    creation_ttl_s: u64,
+    explicit_max_ttl_s: u64,
+    max_ttl_s: u64,
+    period_s: u64,
+    uses_left: u64,
+    renewable: bool,
+    meta: BTreeMap<String, String>,
+    parent: Option<TokenHash>,
+    bound_cidrs: Vec<String>,
+    entity_id: String,
+    role: String,
+    mount: Option<MountId>,
+    revoked: bool,
+    quota: Option<QuotaId>,
+}
+record!(TokenRecordV1, TOKEN);
+
+impl Record for TokenRecord {
+    type Previous = TokenRecordV1;
+    const FEATURE_LEVEL: u32 = 4;
+
+    fn upgrade(old: TokenRecordV1) -> Self {
+        Self {
+            token_type: old.token_type,
+            accessor: old.accessor,
+            policies: old.policies,
+            display_name: old.display_name,
+            path: old.path,
+            created_ms: old.created_ms,
+            renewed_ms: old.renewed_ms,
+            expires_ms: old.expires_ms,
+            due_minute: old.due_minute,
+            creation_ttl_s: old.creation_ttl_s,
+            explicit_max_ttl_s: old.explicit_max_ttl_s,
+            max_ttl_s: old.max_ttl_s,
+            period_s: old.period_s,
+            uses_left: old.uses_left,
+            renewable: old.renewable,
+            meta: old.meta,
+            parent: old.parent,
+            bound_cidrs: old.bound_cidrs,
+            entity_id: old.entity_id,
+            role: old.role,
+            mount: old.mount,
+            revoked: old.revoked,
+            quota: old.quota,
+            login_alias: None,
+        }
+    }
+
+    fn downgrade(&self) -> Option<TokenRecordV1> {
+        let new = self.login_alias.is_none().then(|| self.clone())?;
+        Some(TokenRecordV1 {
+            token_type: new.token_type,
+            accessor: new.accessor,
+            policies: new.policies,
+            display_name: new.display_name,
+            path: new.path,
+            created_ms: new.created_ms,
+            renewed_ms: new.renewed_ms,
+            expires_ms: new.expires_ms,
+            due_minute: new.due_minute,
+            creation_ttl_s: new.creation_ttl_s,
+            explicit_max_ttl_s: new.explicit_max_ttl_s,
+            max_ttl_s: new.max_ttl_s,
+            period_s: new.period_s,
+            uses_left: new.uses_left,
+            renewable: new.renewable,
+            meta: new.meta,
+            parent: new.parent,
+            bound_cidrs: new.bound_cidrs,
+            entity_id: new.entity_id,
+            role: new.role,
+            mount: new.mount,
+            revoked: new.revoked,
+            quota: new.quota,
+        })
+    }
+}
