@@ -28,7 +28,7 @@ pub struct Config {
     pub max_retries: u32,
     /// Path of the transit engine that has the keys. The default is `transit`.
     pub transit_mount: String,
-    /// Path of the auth method, if it is not `approle` or `cert`.
+    /// Path of the auth method, if it is not its type, such as `approle`.
     pub login_mount: Option<String>,
     /// Namespace of all requests, for a server that has namespaces.
     pub namespace: Option<String>,
@@ -53,6 +53,13 @@ pub enum Login {
     Certificate {
         /// The name of the role. With `None`, the server tries all roles.
         role: Option<String>,
+    },
+    /// A JWT in a file. The client reads the file for each login, so another program can replace it.
+    Jwt {
+        /// The name of the role. With `None`, the server uses its default role.
+        role: Option<String>,
+        /// The file with the JWT.
+        file: PathBuf,
     },
 }
 
@@ -84,6 +91,7 @@ impl Config {
     /// | `ADDR` | addresses, separated by commas; required |
     /// | `TOKEN` | use this token |
     /// | `ROLE_ID`, `SECRET_ID` | without a token: log in with AppRole |
+    /// | `JWT_FILE`, `JWT_ROLE` | without the above: log in with the JWT in this file |
     /// | `CLIENT_CERT`, `CLIENT_KEY`, `CERT_ROLE` | the client certificate; without the above: log in with it |
     /// | `CACERT`, `CAPATH`, `TLS_SERVER_NAME`, `SKIP_VERIFY`, `PROXY_ADDR` | as for the command line |
     /// | `CLIENT_TIMEOUT` | seconds, or a whole number with `ms`, `s`, `m` or `h` |
@@ -135,6 +143,8 @@ fn login(variables: &Environment) -> Result<Login, Error> {
         Ok(Login::Token(token.into()))
     } else if let Some(role_id) = value("ROLE_ID") {
         Ok(Login::AppRole { role_id: role_id.to_owned(), secret_id: value("SECRET_ID").map(Into::into) })
+    } else if let Some(file) = value("JWT_FILE") {
+        Ok(Login::Jwt { role: value("JWT_ROLE").map(str::to_owned), file: file.into() })
     } else if value("CLIENT_CERT").is_some() {
         Ok(Login::Certificate { role: value("CERT_ROLE").map(str::to_owned) })
     } else {

@@ -1,6 +1,6 @@
 //! The token of a client: login, renewal, and a new login when the token ends.
 
-use std::{sync::Arc, time::Duration};
+use std::{path::Path, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use http::{HeaderName, HeaderValue};
@@ -22,11 +22,18 @@ const PAUSE_AFTER_FAILURE: Duration = Duration::from_secs(1);
 /// A cluster, and the token that requests to it carry.
 pub(crate) struct Session {
     pub cluster: Cluster,
-    /// The request that returns a new token. `None` if the client was given its token.
-    login: Option<Request>,
+    /// How the client gets a new token. `None` if it was given its token.
+    login: Option<Credentials>,
     lease: watch::Sender<Lease>,
     /// The last failed login. A task holds this lock while it logs in.
     failed_login: Mutex<Option<(Instant, Error)>>,
+}
+
+/// What a client logs in with.
+struct Credentials {
+    login: Login,
+    /// Path of the auth method, if it is not the default one.
+    mount: Option<String>,
 }
 
 /// A token and its lifetime.
@@ -44,7 +51,8 @@ impl Session {
     /// Logs in, or looks up the given token.
     pub async fn open(config: &Config) -> Result<Self, Error> {
         let cluster = Cluster::new(config)?;
-        let login = login_request(config)?;
+        let login = (!matches!(config.login, Login::None | Login::Token(_)))
+            .then(|| Credentials { login: config.login.clone(), mount: config.login_mount.clone() });
         let lease = match (&login, &config.login) {
             (Some(login), _) => log_in(&cluster, login).await?,
             (None, Login::Token(token)) => look_up(&cluster, token).await?,
@@ -121,7 +129,7 @@ impl Session {
     }
 
     /// Replaces the token of `old` with a new one. Concurrent callers share one login.
-    async fn replace(&self, old: &Lease, login: &Request) -> Result<(), Error> {
+    async fn replace(&self, old: &Lease, login: &Credentials) -> Result<(), Error> {
         let mut failed_login = self.failed_login.lock().await;
         if !self.current().has_token_of(old) {
             return Ok(());
@@ -160,7 +168,7 @@ struct Auth {
     renewable: bool,
 }
 
-fn login_request(config: &Config) -> Result<Option<Request>, Error> {
+fn login_request(credentials: &Credentials) -> Result<Request, Error> {
     #[derive(Serialize)]
     struct AppRoleFields<'a> {
         role_id: &'a str,
@@ -169,23 +177,35 @@ fn login_request(config: &Config) -> Result<Option<Request>, Error> {
     }
     // If a login runs twice, the token of the first one expires unused.
     let post = |default_mount| {
-        let mount = config.login_mount.as_deref().unwrap_or(default_mount).trim_matches('/');
+        let mount = credentials.mount.as_deref().unwrap_or(default_mount).trim_matches('/');
         Request::post(format!("auth/{mount}/login")).repeatable()
     };
-    let request = match &config.login {
-        Login::None | Login::Token(_) => return Ok(None),
+    match &credentials.login {
+        Login::None | Login::Token(_) => Err(Error::Config("a given token cannot be replaced".to_owned())),
         Login::AppRole { role_id, secret_id } => {
             post("approle").json(&AppRoleFields { role_id, secret_id: secret_id.as_ref() })
         }
         Login::Certificate { role } => {
             post("cert").json(&serde_json::json!({ "name": role.as_deref().unwrap_or_default() }))
         }
-    };
-    request.map(Some)
+        Login::Jwt { role, file } => with_jwt(post("jwt"), role.as_deref().unwrap_or_default(), file),
+    }
 }
 
-async fn log_in(cluster: &Cluster, login: &Request) -> Result<Lease, Error> {
-    let response = cluster.send(login, &[]).await.map_err(|error| match error {
+/// Adds a role and the current content of a file with a JWT to a login.
+fn with_jwt(login: Request, role: &str, file: &Path) -> Result<Request, Error> {
+    #[derive(Serialize)]
+    struct Fields<'a> {
+        role: &'a str,
+        jwt: &'a str,
+    }
+    let unreadable = |error| Error::LoginFailed(format!("cannot read {}: {error}", file.display()));
+    let text = Zeroizing::new(std::fs::read_to_string(file).map_err(unreadable)?);
+    login.json(&Fields { role, jwt: text.trim() })
+}
+
+async fn log_in(cluster: &Cluster, login: &Credentials) -> Result<Lease, Error> {
+    let response = cluster.send(&login_request(login)?, &[]).await.map_err(|error| match error {
         error if is_temporary(&error) => error,
         refused => Error::LoginFailed(refused.to_string()),
     })?;
