@@ -5,4 +5,5 @@
 
 pub mod approle;
 pub mod cert;
+pub mod jwt;
 pub mod userpass;

@@ -23,8 +23,13 @@ const TEST_ENGINES: &[&dyn Engine] = &[
 ];
 
 /// All auth methods except `token`.
-pub const AUTH_METHODS: &[&dyn AuthMethod] =
-    &[&auth::approle::AppRole, &auth::cert::Cert, &auth::userpass::Userpass];
+pub const AUTH_METHODS: &[&dyn AuthMethod] = &[
+    &auth::approle::AppRole,
+    &auth::cert::Cert,
+    &auth::jwt::JWT,
+    &auth::jwt::OIDC,
+    &auth::userpass::Userpass,
+];
 
 /// Mounts that exist from the start, exactly once.
 const BUILT_IN: [&str; 4] = ["cubbyhole", "identity", "system", "token"];
@@ -34,7 +39,7 @@ const MISSING_ENGINES: &str = "ad alicloud aws azure consul database gcp gcpkms 
 
 /// Vault's other auth methods. An error message names them.
 const MISSING_METHODS: &str =
-    "alicloud aws azure cf gcp github jwt kerberos kubernetes ldap oci oidc okta pcf radius saml";
+    "alicloud aws azure cf gcp github kerberos kubernetes ldap oci okta pcf radius saml";
 
 /// Returns the engine or auth method that serves a mount.
 ///
@@ -181,7 +186,19 @@ mod tests {
         let login = Access::Login;
         assert_eq!(
             open,
-            [("approle", "login", login), ("cert", "login", login), ("userpass", "login/{username}", login)]
+            [
+                ("approle", "login", login),
+                ("cert", "login", login),
+                ("jwt", "login", login),
+                ("jwt", "oidc/auth_url", Access::Public),
+                ("jwt", "oidc/callback", login),
+                ("jwt", "oidc/poll", login),
+                ("oidc", "login", login),
+                ("oidc", "oidc/auth_url", Access::Public),
+                ("oidc", "oidc/callback", login),
+                ("oidc", "oidc/poll", login),
+                ("userpass", "login/{username}", login)
+            ]
         );
     }
 

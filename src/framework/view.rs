@@ -136,6 +136,11 @@ impl<'a> MountView<'a> {
         self.txn.some_names(self.root, &full_path(&self.owner, folder), limit).map(without_tasks)
     }
 
+    /// Returns the number of names in a folder. The commit does not depend on it.
+    pub fn count(&self, folder: &[&str]) -> Result<u64, ApiError> {
+        self.txn.count(self.root, &full_path(&self.owner, folder))
+    }
+
     /// Schedules a call of [`Engine::run_task`] with the name `task`, at the cluster time `at_ms`.
     ///
     /// It replaces the time of a task with the same name. The task runs up to some seconds late, and

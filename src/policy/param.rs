@@ -28,13 +28,14 @@ pub const FORMER_NAMES: [(&str, &str); 5] = [
 ];
 
 /// Other fields of `auth/` and `sys/` that have two names.
-const OTHER_NAMES: [(&str, &str); 6] = [
+const OTHER_NAMES: [(&str, &str); 7] = [
     ("policy", "rules"),
     ("token_ttl", "lease"),
     ("ttl", "lease"),
     ("type", "plugin_name"),
     ("token_explicit_max_ttl", "explicit_max_ttl"),
     ("secret_id_bound_cidrs", "bound_cidr_list"),
+    ("token_num_uses", "num_uses"),
 ];
 
 /// Returns the other names of a field at a path. Only fields of `auth/` and `sys/` have them.

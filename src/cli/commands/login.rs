@@ -3,7 +3,10 @@
 use serde_json::{Map, Value, json};
 use zeroize::Zeroizing;
 
-use super::logical::{print_or_field, trim_path};
+use super::{
+    logical::{print_or_field, trim_path},
+    login_oidc,
+};
 use crate::{
     cli::{
         Command, FIELD, Flag, Format, Invocation, Kind, Outcome, RequestError, Secret, Session, data, output,
@@ -123,6 +126,11 @@ pub fn help(method: &str) -> Option<&'static str> {
         "approle" => {
             "Usage: login -method=approle role_id=ID [secret_id=ID]\n\n  Logs in with a role ID and a secret ID."
         }
+        "jwt" => {
+            "Usage: login -method=jwt [role=ROLE] [jwt=@FILE]\n\n  Logs in with a JSON Web Token. jwt=- reads it from stdin. \
+             Without a JWT, the command asks for it."
+        }
+        "oidc" => login_oidc::HELP,
         "cert" => {
             "Usage: login -method=cert -client-cert=FILE -client-key=FILE [name=ROLE]\n\n  Logs in with a TLS client \
              certificate."
@@ -150,6 +158,20 @@ fn log_in(invocation: &mut Invocation<'_, '_>, method: &str, path: &str) -> Resu
                 None => ask_for(invocation, "Password")?,
             };
             (format!("auth/{path}/login/{}", name.as_str()), json!({ "password": password.as_str() }))
+        }
+        "jwt" => {
+            let jwt = match given("jwt") {
+                Some(jwt) => jwt,
+                None => ask_for(invocation, "JWT")?,
+            };
+            let role = given("role").unwrap_or_default();
+            (format!("auth/{path}/login"), json!({ "role": role.as_str(), "jwt": jwt.trim() }))
+        }
+        "oidc" => {
+            let mut session = invocation.session()?;
+            let response = login_oidc::log_in(&session, path, &pairs, invocation.ui);
+            let secret = use_token(invocation, &mut session, response)?;
+            return Ok((session, secret));
         }
         "approle" => {
             let text = |name| given(name).unwrap_or_default().to_string();

@@ -14,6 +14,7 @@ mod kv;
 mod lease;
 mod logical;
 mod login;
+mod login_oidc;
 mod migrate;
 mod operator;
 mod path_help;

@@ -1,0 +1,426 @@
+//! The login at an OpenID Connect provider: with a redirect and PKCE, or on a device (RFC 8628).
+
+use std::{net::IpAddr, sync::Arc};
+
+use base64::{
+    Engine as _,
+    engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD},
+};
+use bytes::Bytes;
+use http::{Uri, header};
+use keystead_client::transport::escape_query;
+use schemars::JsonSchema;
+use serde::Deserialize;
+use serde_json::Value;
+use sha2::{Digest, Sha256};
+use zeroize::Zeroizing;
+
+use super::{
+    Refusal, accept, check_address,
+    claims::{Claims, clock_skew_s},
+    load_provider, load_role,
+    provider::{Endpoints, Provider, Published, Source, json_object, unreachable},
+    role::Role,
+    signature::SignedToken,
+    state::{Grant, Outcome, State},
+};
+use crate::{
+    framework::{EngineRequest, MountView, login_response},
+    logical::{ApiError, HandlerResult, ResponseBody, json},
+    secret::SecretString,
+    state::Preparation,
+};
+
+const NOT_CONFIGURED: &str = "OIDC login is not configured for this mount";
+/// Vault's command line recognizes these beginnings of a message.
+const LOGIN_FAILED: &str = "Vault login failed.";
+const TOKEN_INVALID: &str = "Token verification failed.";
+/// The errors of a device login after which the client asks again.
+const PENDING: [&str; 2] = ["authorization_pending", "slow_down"];
+const DEFAULT_POLL_INTERVAL_S: u64 = 5;
+
+#[derive(Deserialize, JsonSchema)]
+pub(super) struct AuthUrlFields {
+    /// Name of the role. The default is the default_role of the configuration.
+    role: Option<String>,
+    /// Where the provider sends the browser after the login. The role must allow it.
+    redirect_uri: Option<String>,
+    /// A random text. Only a client that sends it again can end the login.
+    client_nonce: Option<SecretString>,
+}
+
+#[derive(Deserialize, JsonSchema)]
+pub(super) struct PollFields {
+    /// The state of the login.
+    pub state: Option<SecretString>,
+    /// The client_nonce with which the login began.
+    client_nonce: Option<SecretString>,
+}
+
+#[derive(Deserialize, JsonSchema)]
+pub(super) struct CodeFields {
+    /// The authorization code from the provider.
+    code: Option<SecretString>,
+    /// Ignored. Vault's command line sends it.
+    #[expect(dead_code, reason = "declared so that it causes no warning")]
+    id_token: Option<SecretString>,
+    /// Ignored. Some clients send it.
+    #[expect(dead_code, reason = "declared so that it causes no warning")]
+    nonce: Option<SecretString>,
+}
+
+/// Begins a login, and returns the URL for the browser. It stores nothing.
+pub(super) fn auth_url(
+    request: &EngineRequest<'_>,
+    fields: AuthUrlFields,
+    view: &mut MountView,
+) -> HandlerResult {
+    let provider = load_provider(view)?;
+    provider.oidc().ok_or_else(|| ApiError::invalid(NOT_CONFIGURED))?;
+    let (name, parsed) = load_role(fields.role.as_deref(), &provider, request, view)?;
+    let (role, client_nonce) = (&parsed.role, fields.client_nonce.unwrap_or_default());
+    if role.uses_device_flow {
+        return begin_on_device(name, role, &client_nonce, request, view);
+    }
+    let redirect_uri = fields.redirect_uri.filter(|uri| !uri.is_empty());
+    let redirect_uri = redirect_uri.ok_or_else(|| ApiError::invalid("missing redirect_uri"))?;
+    if !role.redirect_uris.iter().any(|allowed| is_same_redirect(allowed, &redirect_uri)) {
+        // As in Vault, the client gets an empty URL instead of the error.
+        Refusal::new("allowed_redirect_uris", "unauthorized redirect_uri")
+            .with_detail(redirect_uri)
+            .report(request, &name);
+        return Ok(ResponseBody::data(json::object([("auth_url", "".into())])));
+    }
+    let endpoint = ask(view, |client| async move {
+        client.endpoint("authorization_endpoint", |all| &all.authorization_endpoint).map(str::to_owned)
+    })?;
+    let endpoint = endpoint.map_err(|refusal| refusal.report(request, &name))?;
+
+    let grant = Grant::Redirect(redirect_uri.clone());
+    let state = State::new(name, grant, client_nonce.expose(), request, view.now_ms());
+    let challenge = URL_SAFE_NO_PAD.encode(Sha256::digest(state.verifier(request).expose()));
+    let max_age = if role.max_age_s > 0 { role.max_age_s.to_string() } else { String::new() };
+    let query = form(&[
+        ("client_id", &provider.config.client_id),
+        ("code_challenge", &challenge),
+        ("code_challenge_method", "S256"),
+        ("max_age", &max_age),
+        ("nonce", state.nonce(request).expose()),
+        ("redirect_uri", &redirect_uri),
+        ("response_mode", &provider.config.response_mode),
+        ("response_type", "code"),
+        ("scope", &scope(role)),
+        ("state", &state.seal(request)),
+    ]);
+    let url = format!("{endpoint}{}{}", if endpoint.contains('?') { '&' } else { '?' }, query.as_str());
+    Ok(ResponseBody::data(json::object([("auth_url", url.into())])))
+}
+
+fn begin_on_device(
+    name: String,
+    role: &Role,
+    client_nonce: &SecretString,
+    request: &EngineRequest<'_>,
+    view: &mut MountView,
+) -> HandlerResult {
+    if client_nonce.is_empty() {
+        return Err(ApiError::invalid("missing client_nonce"));
+    }
+    let max_age = if role.max_age_s > 0 { role.max_age_s.to_string() } else { String::new() };
+    let fields = form(&[("scope", &scope(role)), ("max_age", &max_age)]);
+    let answer = ask(view, |client| async move {
+        let url =
+            client.endpoint("device_authorization_endpoint", |all| &all.device_authorization_endpoint)?;
+        client.post(url, &fields).await
+    })?;
+    let answer = answer.map_err(|refusal| refusal.prefixed(LOGIN_FAILED).report(request, &name))?;
+    // Google uses the last name.
+    let names = ["verification_uri_complete", "verification_uri", "verification_url"];
+    let url = names.iter().find_map(|name| answer[*name].as_str());
+    let Some((url, device_code)) = url.zip(answer["device_code"].as_str()) else {
+        return Err(unreachable("its answer has no device_code or verification_uri".to_owned())
+            .report(request, &name));
+    };
+    let interval_s =
+        Some(role.poll_interval_s).filter(|interval| *interval > 0).or(answer["interval"].as_u64());
+    let grant = Grant::Device(device_code.to_owned());
+    let state = State::new(name, grant, client_nonce.expose(), request, view.now_ms());
+    Ok(ResponseBody::data(json::object([
+        ("auth_url", url.into()),
+        ("user_code", answer["user_code"].clone()),
+        ("state", state.seal(request).into()),
+        ("poll_interval", interval_s.unwrap_or(DEFAULT_POLL_INTERVAL_S).to_string().into()),
+    ])))
+}
+
+/// Ends a login with the code that the provider has sent to the client.
+pub(super) fn callback(
+    request: &EngineRequest<'_>,
+    (fields, code): (PollFields, CodeFields),
+    view: &mut MountView,
+) -> HandlerResult {
+    finish(fields, Some(code.code.unwrap_or_default()), request, view)
+}
+
+/// Ends a device login, if the user has confirmed it at the provider.
+pub(super) fn poll(request: &EngineRequest<'_>, fields: PollFields, view: &mut MountView) -> HandlerResult {
+    finish(fields, None, request, view)
+}
+
+fn finish(
+    fields: PollFields,
+    code: Option<SecretString>,
+    request: &EngineRequest<'_>,
+    view: &mut MountView,
+) -> HandlerResult {
+    let provider = load_provider(view)?;
+    let unknown = |name: &str| {
+        Refusal::new("state", "Expired or missing OAuth state.").prefixed(LOGIN_FAILED).report(request, name)
+    };
+    let state = State::open(fields.state.unwrap_or_default().expose(), request, view.now_ms());
+    let state = state.ok_or_else(|| unknown(""))?;
+    if !state.belongs_to(fields.client_nonce.unwrap_or_default().expose(), request) {
+        return Err(Refusal::new("client_nonce", "invalid client_nonce").report(request, &state.role));
+    }
+    let (name, parsed) = load_role(Some(&state.role), &provider, request, view)?;
+    let role = &parsed.role;
+    check_address(&name, &parsed, request)?;
+    let (grant, nonce) = match (&state.grant, code) {
+        (Grant::Redirect(_), Some(code)) if code.is_empty() => {
+            let refusal = Refusal::new("code", "No code or id_token received.");
+            return Err(refusal.prefixed(LOGIN_FAILED).report(request, &name));
+        }
+        (Grant::Redirect(uri), Some(code)) if !role.uses_device_flow => {
+            let grant = form(&[
+                ("grant_type", "authorization_code"),
+                ("code", code.expose()),
+                ("redirect_uri", uri),
+                ("code_verifier", state.verifier(request).expose()),
+            ]);
+            (grant, Some(state.nonce(request)))
+        }
+        (Grant::Device(code), None) if role.uses_device_flow => (
+            form(&[("grant_type", "urn:ietf:params:oauth:grant-type:device_code"), ("device_code", code)]),
+            None,
+        ),
+        _ => return Err(unknown(&name)),
+    };
+
+    // If a code is sent twice at once, the provider accepts one. The other one must not spoil it. So a
+    // failure only stops the requests that have not asked the provider yet.
+    let outcome = state.outcome(view)?;
+    if outcome == Some(Outcome::Succeeded) {
+        return Err(unknown(&name));
+    }
+    if outcome.is_some() {
+        view.prepare(|_| Err(unknown(&name)))?;
+    }
+    let answer = ask(view, |client| async move { client.redeem(&grant).await })?;
+    let now_ms = view.now_ms();
+    let accepted = answer.and_then(|mut user| {
+        let checked = check_id_token(&user.claims, nonce, &provider, role, now_ms);
+        checked.map_err(|refusal| refusal.prefixed(TOKEN_INVALID))?;
+        for (name, value) in user.userinfo {
+            user.claims.0[name] = value;
+        }
+        if role.logs_claims {
+            tracing::debug!(role = name.as_str(), claims = %user.claims.0, "claims of an OIDC login");
+        }
+        accept(&user.claims, &name, &parsed, request)
+    });
+    match accepted {
+        Ok(accepted) => {
+            state.end(Outcome::Succeeded, view)?;
+            login_response(request, accepted, view)
+        }
+        Err(refusal) if PENDING.contains(&refusal.message.as_str()) => {
+            Err(ApiError::Invalid(refusal.message))
+        }
+        // The client can try again when the provider is back.
+        Err(refusal) if refusal.check == "provider" => Err(refusal.report(request, &name)),
+        Err(refusal) => {
+            state.end(Outcome::Failed, view)?;
+            view.keep_writes();
+            Err(refusal.report(request, &name))
+        }
+    }
+}
+
+/// Checks the claims of an ID token (OpenID Connect Core 1.0, section 3.1.3.7).
+fn check_id_token(
+    claims: &Claims,
+    nonce: Option<SecretString>,
+    provider: &Provider,
+    role: &Role,
+    now_ms: u64,
+) -> Result<(), Refusal> {
+    let config = &provider.config;
+    claims.check_registered(&config.bound_issuer, role, now_ms)?;
+    let is_ours = claims.audiences().iter().any(|audience| *audience == config.client_id)
+        && ["", config.client_id.as_str()].contains(&claims.text("azp"));
+    let oldest_s =
+        ((now_ms / 1_000).saturating_sub(role.max_age_s) as i64).saturating_sub(clock_skew_s(role));
+    let (check, message) = if claims.text("iss") != config.discovery_url {
+        ("iss", "invalid issuer (iss) claim")
+    } else if !is_ours {
+        ("aud", "invalid audience (aud) claim: the ID token is for another client")
+    } else if nonce.is_some_and(|nonce| !nonce.ct_eq(claims.text("nonce"))) {
+        ("nonce", "invalid nonce claim: the ID token belongs to another login")
+    } else if role.max_age_s > 0 && claims.time("auth_time")?.is_none_or(|time| time < oldest_s) {
+        ("max_age", "invalid auth_time claim: it is missing, or older than max_age of the role")
+    } else {
+        return Ok(());
+    };
+    Err(Refusal::new(check, message))
+}
+
+/// Does slow work with the provider before the transaction, and returns its result.
+fn ask<T, F>(
+    view: &mut MountView,
+    work: impl FnOnce(Client) -> F + Send + 'static,
+) -> Result<Result<T, Refusal>, ApiError>
+where
+    T: Clone + Send + Sync + 'static,
+    F: Future<Output = Result<T, Refusal>> + Send + 'static,
+{
+    view.prepare(|view| {
+        let provider = load_provider(view)?;
+        Ok(Preparation::new(async move {
+            let published =
+                provider.oidc().ok_or_else(|| ApiError::invalid(NOT_CONFIGURED))?.published().await;
+            Ok(match published {
+                Ok(published) => work(Client { provider, published }).await,
+                Err(refusal) => Err(refusal),
+            })
+        }))
+    })?;
+    view.prepared()
+}
+
+/// This vault as a client of the provider.
+struct Client {
+    provider: Arc<Provider>,
+    published: Arc<Published>,
+}
+
+/// What the provider says about a user.
+#[derive(Clone)]
+struct User {
+    /// The claims of the ID token. Only its signature is checked.
+    claims: Claims,
+    userinfo: serde_json::Map<String, Value>,
+}
+
+impl Client {
+    fn source(&self) -> &Source {
+        self.provider.oidc().expect("a client exists only for a provider with endpoints")
+    }
+
+    fn endpoint(&self, name: &str, select: fn(&Endpoints) -> &Option<String>) -> Result<&str, Refusal> {
+        let missing = || Refusal::new("provider", format!("the provider has no {name}"));
+        select(&self.published.endpoints).as_deref().ok_or_else(missing)
+    }
+
+    /// Exchanges a code for tokens, and asks for the claims of their user.
+    async fn redeem(&self, grant: &str) -> Result<User, Refusal> {
+        let url = self.endpoint("token_endpoint", |all| &all.token_endpoint)?;
+        let mut tokens = self.post(url, grant).await.map_err(|refusal| {
+            if PENDING.contains(&refusal.message.as_str()) {
+                return refusal;
+            }
+            refusal.prefixed("Error exchanging oidc code:").prefixed(LOGIN_FAILED)
+        })?;
+        let text = |name: &str| SecretString::new(tokens[name].as_str().unwrap_or_default().to_owned());
+        let (id_token, access_token) = (text("id_token"), text("access_token"));
+        json::wipe(&mut std::iter::once(&mut tokens));
+        if id_token.is_empty() {
+            return Err(Refusal::new("id_token", "No id_token found in response.").prefixed(TOKEN_INVALID));
+        }
+        let invalid = |refusal: Refusal| refusal.prefixed(TOKEN_INVALID);
+        let token =
+            SignedToken::parse(id_token.expose(), &self.provider.config.algorithms).map_err(invalid)?;
+        let claims = self.provider.verify(&token).await.map_err(invalid)?;
+        let userinfo = self.userinfo(&access_token, claims.text("sub")).await;
+        Ok(User { claims, userinfo })
+    }
+
+    /// Returns further claims about `subject`. After an error there are none, as in Vault.
+    async fn userinfo(&self, access_token: &SecretString, subject: &str) -> serde_json::Map<String, Value> {
+        let Some(url) = &self.published.endpoints.userinfo_endpoint else { return serde_json::Map::new() };
+        let bearer = Zeroizing::new(format!("Bearer {}", access_token.expose()));
+        let response =
+            self.source().http.send("GET", url, &[(header::AUTHORIZATION, bearer.as_str())], None).await;
+        let error = match json_object(response) {
+            Ok(claims) if claims.get("sub").is_some_and(|sub| sub == subject) => return claims,
+            Ok(_) => "it describes another subject than the ID token".to_owned(),
+            Err(error) => error,
+        };
+        tracing::warn!(?error, "cannot read userinfo; the login uses only the claims of the ID token");
+        serde_json::Map::new()
+    }
+
+    /// Sends a form with our credentials. The message of a refusal is the provider's error code.
+    ///
+    /// Providers do not publish which of the two ways of RFC 6749, section 2.3.1 one client must use.
+    async fn post(&self, url: &str, fields: &str) -> Result<Value, Refusal> {
+        let (id, secret) = (&self.provider.config.client_id, self.provider.config.client_secret.expose());
+        let pair = Zeroizing::new(format!("{}:{}", escape_query(id), escape_query(secret)));
+        let basic = Zeroizing::new(format!("Basic {}", STANDARD.encode(pair.as_bytes())));
+        let body =
+            |credentials: Zeroizing<String>| Zeroizing::new(format!("{fields}&{}", credentials.as_str()));
+        match self.send(url, body(form(&[("client_id", id)])), Some(&basic)).await {
+            Err(refusal) if ["invalid_client", "invalid_request"].contains(&refusal.message.as_str()) => {
+                self.send(url, body(form(&[("client_id", id), ("client_secret", secret)])), None).await
+            }
+            outcome => outcome,
+        }
+    }
+
+    async fn send(&self, url: &str, body: Zeroizing<String>, basic: Option<&str>) -> Result<Value, Refusal> {
+        let mut headers = vec![
+            (header::CONTENT_TYPE, "application/x-www-form-urlencoded"),
+            (header::ACCEPT, "application/json"),
+        ];
+        headers.extend(basic.map(|basic| (header::AUTHORIZATION, basic)));
+        let body = Bytes::from_owner(Zeroizing::new(body.as_bytes().to_vec()));
+        let response = self.source().http.send("POST", url, &headers, Some(body)).await;
+        let refused = response.as_ref().ok().filter(|response| matches!(response.status.as_u16(), 400..=428));
+        let Some(refused) = refused else {
+            return json_object(response).map(Value::Object).map_err(unreachable);
+        };
+        let answer = json::parse(&refused.body).unwrap_or_default();
+        let is_code = |code: &&str| {
+            code.len() <= 64 && code.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
+        };
+        let code = answer["error"].as_str().filter(is_code).unwrap_or("invalid_request");
+        let description = answer["error_description"].as_str().unwrap_or_default();
+        Err(Refusal::new("code", code)
+            .with_detail(format!("status {} {description}", refused.status.as_u16())))
+    }
+}
+
+/// Encodes a form or a query. Empty values are left out.
+fn form(fields: &[(&str, &str)]) -> Zeroizing<String> {
+    let fields = fields.iter().filter(|(_, value)| !value.is_empty());
+    let pairs: Vec<_> = fields.map(|(name, value)| format!("{name}={}", escape_query(value))).collect();
+    Zeroizing::new(Zeroizing::new(pairs).join("&"))
+}
+
+fn scope(role: &Role) -> String {
+    let others = role.scopes.iter().map(String::as_str).filter(|scope| *scope != "openid");
+    std::iter::once("openid").chain(others).collect::<Vec<_>>().join(" ")
+}
+
+/// Whether two redirect URIs are equal, except for the port of a loopback address (RFC 8252, 7.3).
+fn is_same_redirect(allowed: &str, asked: &str) -> bool {
+    let without_port = |text: &str| {
+        let uri: Uri = text.parse().ok()?;
+        let (host, authority) = (uri.host()?, uri.authority()?.as_str());
+        let ip = host.trim_matches(['[', ']']).parse::<IpAddr>();
+        let is_loopback = host == "localhost" || ip.is_ok_and(|ip| ip.is_loopback());
+        // Nothing but a port may be around the host. A user name could make browsers see another host.
+        let is_plain = authority == host || authority == format!("{host}:{}", uri.port_u16()?);
+        (is_loopback && is_plain).then(|| text.replacen(authority, host, 1))
+    };
+    allowed == asked || without_port(asked).is_some_and(|asked| without_port(allowed) == Some(asked))
+}
