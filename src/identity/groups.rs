@@ -303,6 +303,16 @@ impl Store<'_> {
             }
             structure.parents.entry(id.clone()).or_default().insert(group_id.to_owned());
         }
+        // As in Vault, this is a change of the member, too. Only its `modify_index` shows that.
+        let old = BTreeSet::from_iter(self.member_group_ids(group_id)?);
+        for id in old.symmetric_difference(ids).take(MAX_SMALL) {
+            if let Some(member) = self.group(id)? {
+                self.put(
+                    &[Kind::Group.name(), id],
+                    &Group { modify_index: member.modify_index + 1, ..member },
+                )?;
+            }
+        }
         self.put(&STRUCTURE, &structure)
     }
 

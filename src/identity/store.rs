@@ -233,8 +233,10 @@ impl<'a> Store<'a> {
     /// # Errors
     /// [`ApiError::Invalid`] if another one has it, or if no path could name it.
     pub fn check_name(&mut self, kind: Kind, id: &str, name: &str) -> Result<(), ApiError> {
-        if name.len() > MAX_NAME_BYTES || name.chars().any(char::is_control) {
-            return Err(ApiError::invalid("a name must be printable text of at most 1024 bytes"));
+        if name.len() > MAX_NAME_BYTES || name.chars().any(char::is_control) || name.ends_with('/') {
+            return Err(ApiError::invalid(
+                "a name must be printable text of at most 1024 bytes, without a final \"/\"",
+            ));
         }
         match (self.id_by_name(kind, name)?.is_some_and(|owner| owner != id), kind) {
             (false, _) => Ok(()),

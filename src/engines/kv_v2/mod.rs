@@ -505,11 +505,9 @@ impl<'a> Key<'a> {
                 Change::Delete if version.is_deleted(now_ms) => {}
                 Change::Delete | Change::Undelete => {
                     version.deletion_ms = deletion_ms;
-                    meta.authors.add_deletion(
-                        number,
-                        matches!(change, Change::Delete),
-                        self.author("update"),
-                    );
+                    let is_deleted = matches!(change, Change::Delete);
+                    let author = self.author(if is_deleted { "update" } else { "undelete" });
+                    meta.authors.add_deletion(number, is_deleted, author);
                 }
                 Change::Destroy => {
                     version.destroyed = true;

@@ -47,9 +47,15 @@ fn print_table(invocation: &mut Invocation<'_, '_>, mut metadata: Map<String, Va
         versions.iter().filter_map(|(number, about)| Some((number, about.as_object()?))).collect();
     versions.sort_by_key(|(number, _)| number.parse::<u64>().unwrap_or(u64::MAX));
     for (number, about) in versions {
+        // As in Vault, the authors of a version are shown as JSON.
+        let mut about = about.clone();
+        about
+            .values_mut()
+            .filter(|value| value.is_object())
+            .for_each(|value| *value = value.to_string().into());
         invocation.ui.output("");
-        invocation.ui.output(&output::section(&format!("Version {number}"), about));
-        invocation.ui.output(&output::map_table(about));
+        invocation.ui.output(&output::section(&format!("Version {number}"), &about));
+        invocation.ui.output(&output::map_table(&about));
     }
 }
 
