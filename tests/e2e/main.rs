@@ -14,6 +14,7 @@ mod clients;
 mod cluster;
 mod hostile;
 mod keys;
+mod logins;
 mod object_stores;
 mod operations;
 mod seal;

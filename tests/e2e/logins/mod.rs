@@ -1,0 +1,3 @@
+//! Logins: identity, and the auth methods that ask other servers.
+
+mod identity;
