@@ -1,3 +1,4 @@
 //! Logins: identity, and the auth methods that ask other servers.
 
 mod identity;
+mod jwt;
