@@ -69,8 +69,8 @@ pub fn log_in(
     }
     let login = Login { session, mount, client_nonce: &client_nonce };
     if !field("state").is_empty() {
+        ui.error_plain(&format!("Your code for this login is {}.", field("user_code")));
         show(&url, skip_browser, ui);
-        ui.error_plain(&format!("Enter or confirm this code there: {}", field("user_code")));
         return login.poll(&field("state"), field("poll_interval").parse().unwrap_or(5));
     }
     let address = format!("{}:{port}", option("listenaddress", "localhost"));
