@@ -17,6 +17,7 @@ mod baseline_appends;
 mod baseline_server;
 mod compare;
 mod hsm;
+mod jwt;
 mod kes;
 mod lifecycle;
 mod load;
@@ -54,6 +55,9 @@ fn main() -> Result<()> {
         return report.end();
     }
     runtime.block_on(async {
+        if let Some(vault) = args.vault.as_ref().filter(|_| args.wants(jwt::NAME)) {
+            Box::pin(jwt::compare(&args, vault, &mut report)).await?;
+        }
         if let Some(vault) = &args.vault {
             if args.wants("vault/kv") {
                 Box::pin(vault::all(&args, vault, &mut report)).await?;
