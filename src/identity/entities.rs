@@ -7,7 +7,7 @@ use bincode::{Decode, Encode};
 use super::{
     Kind, Store,
     groups::EXTERNAL,
-    store::{Index, Target},
+    store::{IndexEntry, IndexPaths},
 };
 use crate::logical::{ApiError, record::record, uuid};
 
@@ -112,7 +112,7 @@ impl Entity {
     }
 
     /// Returns the index entries that lead to the entity.
-    fn index(&self) -> Index {
+    fn index(&self) -> IndexPaths {
         let mut index = Kind::Entity.name_entries(&self.name);
         for alias in &self.aliases {
             index.extend(Kind::Entity.alias_entries(&alias.id, &alias.mount_accessor, &alias.name));
@@ -137,8 +137,8 @@ impl Store<'_> {
         if let Some(entity) = self.entity(id)? {
             return Ok(Some(entity));
         }
-        match self.get::<Target>(&[MERGED, id])? {
-            Some(Target(successor)) => self.entity(&successor),
+        match self.get::<IndexEntry>(&[MERGED, id])? {
+            Some(IndexEntry(successor)) => self.entity(&successor),
             None => Ok(None),
         }
     }
@@ -171,11 +171,16 @@ impl Store<'_> {
     pub fn delete_entity(&mut self, id: &str) -> Result<(), ApiError> {
         let Some(entity) = self.entity(id)? else { return Ok(()) };
         self.report(Kind::Entity, "delete", id);
-        self.update_entity_index(entity.index(), &Index::new(), id)?;
+        self.update_entity_index(entity.index(), &IndexPaths::new(), id)?;
         self.delete(&[Kind::Entity.name(), id])
     }
 
-    fn update_entity_index(&mut self, mut old: Index, new: &Index, id: &str) -> Result<(), ApiError> {
+    fn update_entity_index(
+        &mut self,
+        mut old: IndexPaths,
+        new: &IndexPaths,
+        id: &str,
+    ) -> Result<(), ApiError> {
         // An entity can leave more groups than a transaction can write. Readers skip such entries.
         let mut writes = self.write_count();
         old.retain(|entry| {

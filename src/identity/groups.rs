@@ -13,7 +13,7 @@ use bincode::{Decode, Encode};
 
 use super::{
     Entity, Identity, Kind, Store,
-    store::{Index, Marker, full_path},
+    store::{IndexPaths, Marker, full_path},
 };
 use crate::{
     barrier::MountId,
@@ -28,7 +28,7 @@ const GARBAGE: &str = "garbage";
 const MEMBERS: &str = "members";
 const STRUCTURE: [&str; 1] = ["structure"];
 /// Maximum number of entities in a small group.
-const MAX_SMALL: usize = 64;
+const MAX_SMALL_GROUP_SIZE: usize = 64;
 /// Number of records that one step of the garbage collection deletes.
 const GARBAGE_BATCH: usize = 100;
 
@@ -153,7 +153,7 @@ impl Group {
     }
 
     /// Returns the index entries that lead to the group.
-    fn index(&self) -> Index {
+    fn index(&self) -> IndexPaths {
         let mut index = Kind::Group.name_entries(&self.name);
         if let Some(alias) = &self.alias {
             index.extend(Kind::Group.alias_entries(&alias.id, &alias.mount_accessor, &alias.name));
@@ -240,7 +240,7 @@ impl Store<'_> {
             self.put(&[GARBAGE, &alias.id], &Marker)?;
         }
         self.report(Kind::Group, "delete", id);
-        self.update_index(&group.index(), &Index::new(), id)?;
+        self.update_index(&group.index(), &IndexPaths::new(), id)?;
         self.delete(&[Kind::Group.name(), id])
     }
 
@@ -258,7 +258,7 @@ impl Store<'_> {
             })
         })?;
         let structure = self.structure()?;
-        let (was_large, is_large) = (structure.large.contains(group_id), ids.len() > MAX_SMALL);
+        let (was_large, is_large) = (structure.large.contains(group_id), ids.len() > MAX_SMALL_GROUP_SIZE);
         let old = self.members(group_id)?.filter(|_| !was_large).map(|old| old.ids()).unwrap_or_default();
         let new = if is_large { BTreeSet::new() } else { ids.clone() };
         for id in old.union(&new) {
@@ -305,7 +305,7 @@ impl Store<'_> {
         }
         // As in Vault, this is a change of the member, too. Only its `modify_index` shows that.
         let old = BTreeSet::from_iter(self.member_group_ids(group_id)?);
-        for id in old.symmetric_difference(ids).take(MAX_SMALL) {
+        for id in old.symmetric_difference(ids).take(MAX_SMALL_GROUP_SIZE) {
             if let Some(member) = self.group(id)? {
                 self.put(
                     &[Kind::Group.name(), id],
@@ -359,7 +359,7 @@ impl Store<'_> {
             return self.txn.count(MountId::VAULT, &full_path(&[EXTERNAL, &alias.id]));
         }
         Ok(match self.members(&group.id)?.map_or(0, |members| members.0.len()) {
-            count if count > MAX_SMALL => count,
+            count if count > MAX_SMALL_GROUP_SIZE => count,
             _ => self.member_entity_ids(group)?.map_or(0, |ids| ids.len()),
         } as u64)
     }

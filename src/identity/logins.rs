@@ -11,7 +11,7 @@ use crate::{
 /// Maximum length of the name of an alias in bytes.
 pub const MAX_ALIAS_BYTES: usize = 4_096;
 /// Maximum number of groups whose lists of members one login changes. The next one does the rest.
-const MAX_LISTED_AT_ONCE: usize = 100;
+const MAX_MEMBER_ENTRIES_PER_LOGIN: usize = 100;
 
 impl Store<'_> {
     /// Returns the identity of a token. `None` if it has no entity, or that was deleted.
@@ -111,7 +111,7 @@ impl Store<'_> {
             let was_listed =
                 old.get(&id).is_some_and(|it| it.is_listed && it.group_alias_id == group_alias_id);
             added += usize::from(!was_listed);
-            let is_listed = was_listed || added <= MAX_LISTED_AT_ONCE;
+            let is_listed = was_listed || added <= MAX_MEMBER_ENTRIES_PER_LOGIN;
             alias.groups.insert(id, Membership { group_alias_id, is_listed });
         }
         Ok(())

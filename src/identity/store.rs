@@ -36,7 +36,7 @@ pub enum Kind {
 }
 
 /// The paths of index entries.
-pub(super) type Index = BTreeSet<Vec<String>>;
+pub(super) type IndexPaths = BTreeSet<Vec<String>>;
 
 impl Kind {
     /// `entity` or `group`. It is also the folder of the records.
@@ -68,8 +68,8 @@ impl Kind {
     }
 
     /// Returns the index entries of a name.
-    pub(super) fn name_entries(self, name: &str) -> Index {
-        let mut entries = Index::from([vec![self.names_folder(), name.to_owned()]]);
+    pub(super) fn name_entries(self, name: &str) -> IndexPaths {
+        let mut entries = IndexPaths::from([vec![self.names_folder(), name.to_owned()]]);
         entries.extend((name != name.to_lowercase()).then(|| self.lowercase_entry(name)));
         entries
     }
@@ -82,8 +82,8 @@ impl Kind {
 
 /// An index entry: the id of an entity or group.
 #[derive(Encode, Decode)]
-pub(super) struct Target(pub String);
-record!(Target);
+pub(super) struct IndexEntry(pub String);
+record!(IndexEntry);
 
 /// A record of which only the existence or the version counts.
 #[derive(Encode, Decode)]
@@ -191,7 +191,7 @@ impl<'a> Store<'a> {
     }
 
     fn target(&mut self, entry: &[String]) -> Result<Option<String>, ApiError> {
-        Ok(self.get::<Target>(&borrowed(entry))?.map(|target| target.0))
+        Ok(self.get::<IndexEntry>(&borrowed(entry))?.map(|target| target.0))
     }
 
     /// Returns the id of the entity or group with this name.
@@ -246,11 +246,16 @@ impl<'a> Store<'a> {
     }
 
     /// Replaces the index entries `old` with `new`, which lead to `id`.
-    pub(super) fn update_index(&mut self, old: &Index, new: &Index, id: &str) -> Result<(), ApiError> {
+    pub(super) fn update_index(
+        &mut self,
+        old: &IndexPaths,
+        new: &IndexPaths,
+        id: &str,
+    ) -> Result<(), ApiError> {
         for entry in old.difference(new) {
             self.delete(&borrowed(entry))?;
         }
-        new.difference(old).try_for_each(|entry| self.put(&borrowed(entry), &Target(id.to_owned())))
+        new.difference(old).try_for_each(|entry| self.put(&borrowed(entry), &IndexEntry(id.to_owned())))
     }
 
     /// Counts and logs a change of an entity or group, once it is committed.

@@ -90,13 +90,14 @@ pub(super) fn decode(policy: &Policy, key_type: KeyType, entry: &Entry) -> Resul
     let created_ms = if entry.time.0 > 0 { entry.time.0 } else { u64::from(entry.creation_time) * 1_000 };
     let mut version = match key_type.family() {
         Family::Aead | Family::Hmac => {
-            StoredVersion::import(key_type, present(&entry.key).unwrap_or_default(), created_ms)
+            StoredVersion::import(key_type, non_empty(&entry.key).unwrap_or_default(), created_ms)
         }
         Family::Ecdsa => decode_ecdsa(key_type, entry, created_ms),
         Family::Rsa => decode_rsa(key_type, entry, created_ms),
         Family::Ed25519 | Family::MlDsa => decode_seed(key_type, entry, created_ms),
     }?;
-    version.hmac_key = present(&entry.hmac_key).filter(|_| key_type != KeyType::Hmac).map(KeyBytes::copy_of);
+    version.hmac_key =
+        non_empty(&entry.hmac_key).filter(|_| key_type != KeyType::Hmac).map(KeyBytes::copy_of);
     version.certificate_chain = entry.certificate_chain.iter().flatten().map(|der| der.0.to_vec()).collect();
     check_chain(&version)?;
     let extras = entry.keystead.as_ref();
@@ -124,12 +125,16 @@ pub(super) fn decode(policy: &Policy, key_type: KeyType, entry: &Entry) -> Resul
     Ok(version)
 }
 
-fn present(bytes: &Option<Bytes>) -> Option<&[u8]> {
+fn non_empty(bytes: &Option<Bytes>) -> Option<&[u8]> {
     bytes.as_ref().map(|bytes| bytes.0.as_slice()).filter(|bytes| !bytes.is_empty())
 }
 
 /// Returns a version with `public`, and with its private key if there is one.
-fn pair(public: PublicKey<'_>, private: Option<PrivateKey>, created_ms: u64) -> Result<StoredVersion, Error> {
+fn version_from_key_pair(
+    public: PublicKey<'_>,
+    private: Option<PrivateKey>,
+    created_ms: u64,
+) -> Result<StoredVersion, Error> {
     let Some(private) = private else { return Ok(StoredVersion::from_public_key(public, created_ms)) };
     ensure!(private.public_key() == public.bytes, "the public key does not match the private key");
     StoredVersion::from_private_key(public.key_type, &private, created_ms)
@@ -137,14 +142,14 @@ fn pair(public: PublicKey<'_>, private: Option<PrivateKey>, created_ms: u64) -> 
 
 fn decode_seed(key_type: KeyType, entry: &Entry, created_ms: u64) -> Result<StoredVersion, Error> {
     let public = decode_base64(&entry.public_key)?;
-    let private = present(&entry.key).map(|key| match key_type {
+    let private = non_empty(&entry.key).map(|key| match key_type {
         KeyType::Ed25519 => match key.strip_suffix(public.as_slice()) {
             Some(seed) => PrivateKey::from_seed(key_type, seed),
             None => Err(Error::invalid("the public key does not match the private key")),
         },
         _ => PrivateKey::from_seed(key_type, key),
     });
-    pair(PublicKey::new(key_type, &public)?, private.transpose()?, created_ms)
+    version_from_key_pair(PublicKey::new(key_type, &public)?, private.transpose()?, created_ms)
 }
 
 fn decode_ecdsa(key_type: KeyType, entry: &Entry, created_ms: u64) -> Result<StoredVersion, Error> {
@@ -159,7 +164,7 @@ fn decode_ecdsa(key_type: KeyType, entry: &Entry, created_ms: u64) -> Result<Sto
         "the public key does not match its coordinates"
     );
     let private = entry.ec_d.is_some().then(|| PrivateKey::from_scalar(public, &padded(&entry.ec_d)?));
-    pair(public, private.transpose()?, created_ms)
+    version_from_key_pair(public, private.transpose()?, created_ms)
 }
 
 fn decode_rsa(key_type: KeyType, entry: &Entry, created_ms: u64) -> Result<StoredVersion, Error> {
@@ -172,7 +177,7 @@ fn decode_rsa(key_type: KeyType, entry: &Entry, created_ms: u64) -> Result<Store
         .map_err(Error::failed_to("encode the RSA key"))?;
     let public = PublicKey::new(key_type, &der)?;
     let private = entry.rsa_key.as_ref().map(|key| PrivateKey::from_rsa(key_type, rsa_key_pair(key)?));
-    pair(public, private.transpose()?, created_ms)
+    version_from_key_pair(public, private.transpose()?, created_ms)
 }
 
 /// Adds the CRT values (RFC 8017, section 3.2), which a backup can lack. AWS-LC checks all of them.

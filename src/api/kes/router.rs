@@ -135,13 +135,13 @@ impl<B: Backend> Server<B> {
             Action::DeleteKey => backend.delete_key(call).await.map(empty)?,
             Action::DescribeKey => {
                 let key = backend.describe_key(call).await?;
-                described(json!({ "name": name, "algorithm": key.algorithm }), key.created, None)
+                description_response(json!({ "name": name, "algorithm": key.algorithm }), key.created, None)
             }
             Action::List(what) => self.list(call, what).await?,
             Action::DescribePolicy | Action::ReadPolicy => {
                 let found = backend.policy(call).await?;
                 let patterns = (action == Action::ReadPolicy).then_some(&found.policy);
-                described(json!({ "name": name }), found.created, patterns)
+                description_response(json!({ "name": name }), found.created, patterns)
             }
             Action::DescribeIdentity | Action::DescribeSelf if backend.admin() == Some(&name) => {
                 backend.authorize(call).await?;
@@ -150,7 +150,11 @@ impl<B: Backend> Server<B> {
             Action::DescribeIdentity | Action::DescribeSelf => {
                 let found = backend.identity(call).await?;
                 let patterns = (action == Action::DescribeSelf).then_some(&found.policy);
-                described(json!({ "identity": name, "policy": found.policy_name }), found.created, patterns)
+                description_response(
+                    json!({ "identity": name, "policy": found.policy_name }),
+                    found.created,
+                    patterns,
+                )
             }
             Action::Version => document(&json!({ "version": VERSION, "commit": "" })),
             Action::Ready => backend.status(call).await.map(empty)?,
@@ -289,7 +293,7 @@ fn endpoints() -> Value {
 }
 
 /// Renders `fields` together with an origin and the patterns of a policy.
-fn described(mut fields: Value, created: Created, patterns: Option<&KesPolicy>) -> Response {
+fn description_response(mut fields: Value, created: Created, patterns: Option<&KesPolicy>) -> Response {
     fields["created_at"] = created.at.into();
     fields["created_by"] = created.by.into();
     if let Some(KesPolicy { allow, deny }) = patterns {

@@ -8,9 +8,9 @@ use super::{Refusal, role::Role};
 use crate::logical::glob_matches;
 
 /// Default for `clock_skew_leeway` in seconds.
-const CLOCK_SKEW_S: i64 = 60;
+const DEFAULT_CLOCK_SKEW_S: i64 = 60;
 /// Default for `expiration_leeway` and `not_before_leeway` in seconds.
-const LIFETIME_S: i64 = 150;
+const DEFAULT_LEEWAY_S: i64 = 150;
 
 /// The claims of a token whose signature is valid: a JSON object.
 #[derive(Clone)]
@@ -62,13 +62,13 @@ impl Claims {
     /// A missing `exp` or `nbf` is derived from the other times and a leeway, as in Vault.
     fn check_times(&self, role: &Role, now_s: i64) -> Result<(), Refusal> {
         let (issued, not_before, expires) = (self.time("iat")?, self.time("nbf")?, self.time("exp")?);
-        let lifetime_s = leeway(role.expiration_leeway_s, LIFETIME_S);
+        let lifetime_s = leeway(role.expiration_leeway_s, DEFAULT_LEEWAY_S);
         let Some(expires) = expires.or(issued.max(not_before).map(|start| start.saturating_add(lifetime_s)))
         else {
             let message = "no issued at (iat), not before (nbf), or expiration time (exp) claims in token";
             return Err(Refusal::new("exp", message));
         };
-        let earliest = expires.saturating_sub(leeway(role.not_before_leeway_s, LIFETIME_S));
+        let earliest = expires.saturating_sub(leeway(role.not_before_leeway_s, DEFAULT_LEEWAY_S));
         let not_before = not_before.or(issued).unwrap_or(earliest);
 
         let skew_s = clock_skew_s(role);
@@ -155,7 +155,7 @@ const GROUPS_OVERAGE: &str = "; the provider left it out because the user has to
 
 /// Returns by how many seconds the clock of the provider may differ from ours.
 pub(super) fn clock_skew_s(role: &Role) -> i64 {
-    leeway(role.clock_skew_leeway_s, CLOCK_SKEW_S)
+    leeway(role.clock_skew_leeway_s, DEFAULT_CLOCK_SKEW_S)
 }
 
 /// A leeway of 0 is the default, and a negative one is none.

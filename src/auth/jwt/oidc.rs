@@ -19,7 +19,7 @@ use super::{
     Refusal, accept, check_address,
     claims::{Claims, clock_skew_s},
     load_provider, load_role,
-    provider::{Endpoints, Provider, Published, Source, json_object, unreachable},
+    provider::{Endpoints, KeysAndEndpoints, Provider, Source, json_object, unreachable},
     role::Role,
     signature::SignedToken,
     state::{Grant, Outcome, State},
@@ -91,7 +91,7 @@ pub(super) fn auth_url(
             .report(request, &name);
         return Ok(ResponseBody::data(json::object([("auth_url", "".into())])));
     }
-    let endpoint = ask(view, |client| async move {
+    let endpoint = call_provider(view, |client| async move {
         client.endpoint("authorization_endpoint", |all| &all.authorization_endpoint).map(str::to_owned)
     })?;
     let endpoint = endpoint.map_err(|refusal| refusal.report(request, &name))?;
@@ -128,7 +128,7 @@ fn begin_on_device(
     }
     let max_age = if role.max_age_s > 0 { role.max_age_s.to_string() } else { String::new() };
     let fields = form(&[("scope", &scope(role)), ("max_age", &max_age)]);
-    let answer = ask(view, |client| async move {
+    let answer = call_provider(view, |client| async move {
         let url =
             client.endpoint("device_authorization_endpoint", |all| &all.device_authorization_endpoint)?;
         client.post(url, &fields).await
@@ -215,7 +215,7 @@ fn finish(
     if outcome.is_some() {
         view.prepare(|_| Err(unknown(&name)))?;
     }
-    let answer = ask(view, |client| async move { client.redeem(&grant).await })?;
+    let answer = call_provider(view, |client| async move { client.redeem(&grant).await })?;
     let now_ms = view.now_ms();
     let accepted = answer.and_then(|mut user| {
         let checked = check_id_token(&user.claims, nonce, &provider, role, now_ms);
@@ -275,7 +275,7 @@ fn check_id_token(
 }
 
 /// Does slow work with the provider before the transaction, and returns its result.
-fn ask<T, F>(
+fn call_provider<T, F>(
     view: &mut MountView,
     work: impl FnOnce(Client) -> F + Send + 'static,
 ) -> Result<Result<T, Refusal>, ApiError>
@@ -300,7 +300,7 @@ where
 /// This vault as a client of the provider.
 struct Client {
     provider: Arc<Provider>,
-    published: Arc<Published>,
+    published: Arc<KeysAndEndpoints>,
 }
 
 /// What the provider says about a user.

@@ -51,7 +51,7 @@ pub(super) struct Source {
 
 struct Cache {
     /// The result of the last fetch that succeeded, and its time.
-    fetched: Option<(Arc<Published>, Instant)>,
+    fetched: Option<(Arc<KeysAndEndpoints>, Instant)>,
     /// The error of the last fetch, if it failed.
     error: Option<String>,
     /// When the last fetch began.
@@ -61,7 +61,7 @@ struct Cache {
 }
 
 /// What a server publishes.
-pub(super) struct Published {
+pub(super) struct KeysAndEndpoints {
     keys: Vec<Key>,
     /// Empty without discovery.
     pub endpoints: Endpoints,
@@ -147,7 +147,7 @@ impl Source {
     }
 
     /// Returns what the server publishes, from memory if possible.
-    pub async fn published(&self) -> Result<Arc<Published>, Refusal> {
+    pub async fn published(&self) -> Result<Arc<KeysAndEndpoints>, Refusal> {
         if let Some(published) = self.current() {
             return Ok(published);
         }
@@ -158,13 +158,13 @@ impl Source {
     /// Returns the keys in memory, unless it is time to fetch them again.
     ///
     /// The time counts from the start of a fetch, so other logins do not wait for a dead server.
-    fn current(&self) -> Option<Arc<Published>> {
+    fn current(&self) -> Option<Arc<KeysAndEndpoints>> {
         let cache = self.cache.lock();
         cache.usable().filter(|_| cache.began.elapsed() < REFRESH_AFTER)
     }
 
     /// Fetches, if the rate limit allows it. Returns the newest keys and the error of the last fetch.
-    async fn refresh(&self) -> (Option<Arc<Published>>, Option<String>) {
+    async fn refresh(&self) -> (Option<Arc<KeysAndEndpoints>>, Option<String>) {
         match self.fetching.try_lock() {
             Ok(_fetching) => {
                 let is_allowed = self.cache.lock().begin_fetch();
@@ -179,7 +179,7 @@ impl Source {
         (cache.usable(), cache.error.clone())
     }
 
-    fn end_fetch(&self, fetched: Result<Published, String>) {
+    fn end_fetch(&self, fetched: Result<KeysAndEndpoints, String>) {
         let result = if fetched.is_ok() { "ok" } else { "error" };
         metrics::counter!("keystead_jwt_key_fetches_total", "result" => result).increment(1);
         let mut cache = self.cache.lock();
@@ -194,12 +194,12 @@ impl Source {
         }
     }
 
-    async fn fetch(&self) -> Result<Published, String> {
+    async fn fetch(&self) -> Result<KeysAndEndpoints, String> {
         let endpoints = if self.is_discovery { self.discover().await? } else { Endpoints::default() };
         let url = if self.is_discovery { &endpoints.jwks_uri } else { &self.url };
         let keys = Key::from_jwks(&json_object(self.http.get(url).await)?);
         let keys = keys.ok_or_else(|| format!("{url} is not a JSON Web Key Set"))?;
-        Ok(Published { keys, endpoints })
+        Ok(KeysAndEndpoints { keys, endpoints })
     }
 
     async fn discover(&self) -> Result<Endpoints, String> {
@@ -215,7 +215,7 @@ impl Source {
 }
 
 impl Cache {
-    fn usable(&self) -> Option<Arc<Published>> {
+    fn usable(&self) -> Option<Arc<KeysAndEndpoints>> {
         self.fetched
             .as_ref()
             .filter(|(_, at)| at.elapsed() < MAX_AGE)

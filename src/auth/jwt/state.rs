@@ -19,7 +19,7 @@ use crate::{
 /// How long a user has for a login.
 const LIFETIME_MS: u64 = 10 * 60 * 1_000;
 /// Anyone can let a login fail. So a failure is recorded only while there are fewer records than this.
-const MAX_FAILED: u64 = 10_000;
+const MAX_RECORDS_FOR_FAILURES: u64 = 10_000;
 const USED: &str = "used-state";
 
 /// A pending login. The client and the provider can read it, but they cannot change it.
@@ -108,7 +108,7 @@ impl State {
 
     /// Records that the login has ended.
     pub fn end(&self, outcome: Outcome, view: &mut MountView) -> Result<(), ApiError> {
-        if outcome == Outcome::Failed && view.count(&[USED])? >= MAX_FAILED {
+        if outcome == Outcome::Failed && view.count(&[USED])? >= MAX_RECORDS_FOR_FAILURES {
             return Ok(());
         }
         view.put(&[USED, &self.id], &outcome)?;

@@ -51,7 +51,7 @@ impl Author {
 
 impl Authors {
     /// Makes `author` the latest one, and returns its changes.
-    fn latest(&mut self, author: Author) -> &mut Changes {
+    fn make_latest(&mut self, author: Author) -> &mut Changes {
         let changes = match self.0.iter().position(|changes| changes.author == author) {
             Some(at) => self.0.remove(at),
             None => Changes { author, created: Vec::new(), deleted: Vec::new() },
@@ -64,7 +64,7 @@ impl Authors {
     /// Records who has written a version.
     pub fn add_creation(&mut self, number: u64, author: Option<Author>) {
         if let Some(author) = author {
-            self.latest(author).created.push(number);
+            self.make_latest(author).created.push(number);
         }
     }
 
@@ -72,7 +72,7 @@ impl Authors {
     pub fn add_deletion(&mut self, number: u64, is_deleted: bool, author: Option<Author>) {
         self.0.iter_mut().for_each(|changes| changes.deleted.retain(|other| *other != number));
         if let Some(author) = author {
-            self.latest(author).deleted.extend(is_deleted.then_some(number));
+            self.make_latest(author).deleted.extend(is_deleted.then_some(number));
         }
     }
 

@@ -31,7 +31,7 @@ pub type Item = Map<String, Value>;
 pub type Job = Box<dyn FnOnce() -> Result<Output, ApiError> + Send>;
 
 /// A function that reads what one item needs, and returns its job.
-type DescribeJob<'a> = dyn Fn(&Arc<Key>, &Item, &mut MountView) -> Result<Job, ApiError> + 'a;
+type JobBuilder<'a> = dyn Fn(&Arc<Key>, &Item, &mut MountView) -> Result<Job, ApiError> + 'a;
 
 /// The result of one item.
 pub struct Output {
@@ -155,7 +155,7 @@ impl KeyOperation {
         key: &Arc<Key>,
         items: &Items<'_>,
         view: &mut MountView,
-        job: &DescribeJob<'_>,
+        job: &JobBuilder<'_>,
     ) -> Result<impl FnOnce() -> HandlerResult + Send + use<>, ApiError> {
         key.check_enabled().inspect_err(|_| self.count("error", items.fields.len()))?;
         let is_batch = items.is_batch;

@@ -32,7 +32,7 @@ pub fn object_label(id: &[u8]) -> String {
 }
 
 /// The attributes that all objects of a key have.
-fn identity(id: &[u8]) -> Vec<Attribute> {
+fn common_attributes(id: &[u8]) -> Vec<Attribute> {
     vec![Attribute::Token(true), Attribute::Id(id.to_vec()), Attribute::Label(object_label(id).into_bytes())]
 }
 
@@ -68,7 +68,7 @@ impl HsmToken {
     }
 
     fn object(&self, id: &[u8], class: ObjectClass) -> Result<ObjectHandle, Failure> {
-        let mut template = identity(id);
+        let mut template = common_attributes(id);
         template.push(Attribute::Class(class));
         match self.session()?.find_objects(&template)?.as_slice() {
             [handle] => Ok(*handle),
@@ -172,7 +172,7 @@ impl HsmToken {
 
 /// Destroys all objects of a key, and returns whether there were any.
 fn destroy(session: &Session, id: &[u8]) -> Result<bool, Failure> {
-    let found = session.find_objects(&identity(id))?;
+    let found = session.find_objects(&common_attributes(id))?;
     for handle in &found {
         session.destroy_object(*handle)?;
     }
@@ -181,7 +181,7 @@ fn destroy(session: &Session, id: &[u8]) -> Result<bool, Failure> {
 
 /// Creates a key that cannot leave the token, and cannot wrap or derive other keys.
 fn generate(session: &Session, id: &[u8], key_type: KeyType) -> Result<HsmPublicKey, Failure> {
-    let mut public = identity(id);
+    let mut public = common_attributes(id);
     public.extend([Attribute::Modifiable(false), Attribute::Derive(false)]);
     let mut secret = public.clone();
     public.extend([Attribute::Private(false), Attribute::Verify(true), Attribute::Wrap(false)]);

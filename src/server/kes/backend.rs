@@ -42,7 +42,7 @@ pub struct Keys {
 }
 
 /// The backend of `kes server`.
-pub struct Standalone {
+pub struct StandaloneBackend {
     /// The keys.
     pub keys: Arc<Keys>,
     /// The admin, the policies and the identities.
@@ -149,7 +149,7 @@ fn failed(action: &'static str, error: &dyn std::fmt::Display) -> KesError {
     KesError::new(StatusCode::BAD_GATEWAY, format!("failed to {action}"))
 }
 
-impl Standalone {
+impl StandaloneBackend {
     fn check_access(&self, call: &Call) -> KesResult<()> {
         if self.public_routes.contains(call.endpoint.path) {
             return Ok(());
@@ -173,7 +173,7 @@ impl Standalone {
     }
 }
 
-impl Backend for Standalone {
+impl Backend for StandaloneBackend {
     fn admin(&self) -> Option<&str> {
         self.rules.admin.as_deref()
     }

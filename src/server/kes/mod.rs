@@ -24,7 +24,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use self::{
-    backend::{Keys, Standalone},
+    backend::{Keys, StandaloneBackend},
     cache::Expiry,
     config::VaultConfig,
 };
@@ -121,7 +121,7 @@ async fn serve(args: &KesServerArgs, settings: Settings) -> Result<(), CommandEr
     tokio::spawn(watch_certificate(Arc::clone(&certificates)));
 
     let started = Created { at: rfc3339(wall_ms()), by: admin };
-    let backend = Standalone { keys, rules, public_routes, audit, started };
+    let backend = StandaloneBackend { keys, rules, public_routes, audit, started };
     let (shutdown, stopping) = watch::channel(false);
     let listener_rules = Arc::new(ListenerRules::default());
     let served = api::kes::serve(Socket::Tcp(socket), tls_source(&tls), listener_rules, backend, stopping);
