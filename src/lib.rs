@@ -7,7 +7,8 @@
 //! 4. [`node`]: init, unseal and join. [`server`]: the process.
 //! 5. [`config`] and [`cli`]. [`client`] is the HTTP layer of the crate `keystead-client`.
 //!
-//! Replication and storage are crates of their own; see `docs/design.md`.//!
+//! Replication, storage and the algorithms of keys are crates of their own; see `docs/design.md`.
+//!
 //! The binary calls only [`cli::main`]. The other public items are for the end-to-end tests.
 //! Everything else is private, so that the compiler finds unused code.
 

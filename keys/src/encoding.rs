@@ -14,7 +14,7 @@ pub type Secret = Zeroizing<Vec<u8>>;
 /// Text that is wiped when it is dropped.
 pub type SecretText = Zeroizing<String>;
 
-/// As in Go, the unused bits of the last character can have any value.
+/// Base64 settings that accept any value in the unused bits of the last character, as Go does.
 const LENIENT: GeneralPurposeConfig = GeneralPurposeConfig::new().with_decode_allow_trailing_bits(true);
 pub(crate) const BASE64: GeneralPurpose = GeneralPurpose::new(&alphabet::STANDARD, LENIENT);
 pub(crate) const BASE64_URL: GeneralPurpose = GeneralPurpose::new(

@@ -198,7 +198,7 @@ impl HsmKey<'_> {
         plaintext.ok_or_else(|| Error::ciphertext(failure))
     }
 
-    /// Returns a signature as X.509 has it, after checking it with the public key.
+    /// Returns a signature in the encoding of X.509, after checking it with the public key.
     pub(crate) fn sign(
         &self,
         hashed: &[u8],

@@ -44,7 +44,7 @@ pub enum KeyType {
     Hmac,
 }
 
-/// Types that share their code.
+/// A group of key types that use the same algorithm code.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Family {
     Aead,

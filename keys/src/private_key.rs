@@ -145,7 +145,7 @@ impl PrivateKey {
     }
 }
 
-/// The reasons of AWS-LC are fixed words, such as `InconsistentComponents`.
+/// Converts the error of AWS-LC for an invalid key. Its text is a fixed word without secrets.
 pub(crate) fn rejected(reason: KeyRejected) -> Error {
     Error::Invalid(format!("error parsing asymmetric key: {reason}"))
 }

@@ -223,7 +223,7 @@ pub(crate) fn sign(key: &RsaKeyPair, hashed: &[u8], options: &SignOptions<'_>) -
     Ok(signature)
 }
 
-/// Returns how an HSM makes the signature of [`sign`], and its input.
+/// Returns the scheme and the input with which an HSM makes the signature of [`sign`].
 pub(crate) fn hsm_input(
     key: PublicKey<'_>,
     hashed: &[u8],

@@ -155,7 +155,7 @@ pub(crate) fn derived_key(key: &Key, version: &Version, context: &[u8]) -> Resul
     PrivateKey::from_seed(key.key_type, &seed).map(Some)
 }
 
-/// Returns a signature as X.509 has it.
+/// Returns a signature in the encoding of X.509.
 pub(crate) fn sign_with_version(
     version: &Version,
     input: &[u8],
@@ -227,7 +227,7 @@ impl SignOptions<'_> {
     }
 }
 
-/// Returns any hash as the one that AWS-LC expects on the curve.
+/// Pads or truncates a hash to the length that AWS-LC expects for the curve.
 ///
 /// ECDSA reads the leftmost bits of a hash as a number (FIPS 186-5, section 6.4.1). So leading
 /// zeroes, and bytes beyond the size of the curve, do not change a signature.

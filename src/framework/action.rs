@@ -21,13 +21,13 @@ pub type Exists = fn(&EngineRequest<'_>, &mut MountView) -> Result<bool, ApiErro
 /// A function that returns the own name of the object that has a name or alias, if there is one.
 pub type FindName = fn(&str, &mut MountView) -> Result<Option<String>, ApiError>;
 
-/// What kind of names the path of a request has.
+/// The result of looking up the names in the path of a request.
 pub enum Names {
-    /// Each is the own name of an object.
+    /// All names belong to existing objects, and none is an alias.
     Own,
-    /// One names no object, and none is an alias.
+    /// At least one name is unknown, and none is an alias.
     Unknown,
-    /// One is an alias. This is the path with the objects' own names.
+    /// At least one name is an alias. The value is the path with all aliases replaced.
     Replaced(String),
 }
 

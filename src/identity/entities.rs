@@ -13,7 +13,7 @@ use crate::logical::{ApiError, record::record, uuid};
 
 /// Folder of the index entries that lead from the id of a merged entity to its successor.
 const MERGED: &str = "merged";
-/// Number of writes in a transaction from which outdated entries in [`EXTERNAL`] are left behind.
+/// Number of writes after which a transaction stops deleting outdated entries in [`EXTERNAL`].
 const MAX_CLEANUP_WRITES: usize = 100;
 
 /// A person or workload.

@@ -76,7 +76,7 @@ pub struct GroupAlias {
 struct Members(Vec<[u8; 16]>);
 record!(Members);
 
-/// What the records of entities and groups do not say about memberships.
+/// The hierarchy of all groups and the list of the large ones, in one record.
 #[derive(Clone, Default, Encode, Decode)]
 struct Structure {
     /// The groups that a group is a member of, by its id. They form no cycle.

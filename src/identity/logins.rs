@@ -10,7 +10,7 @@ use crate::{
 
 /// Maximum length of the name of an alias in bytes.
 pub const MAX_ALIAS_BYTES: usize = 4_096;
-/// Maximum number of groups whose lists of members one login changes. The next one does the rest.
+/// Maximum number of member lists to which one login adds its entity. Later logins add the rest.
 const MAX_MEMBER_ENTRIES_PER_LOGIN: usize = 100;
 
 impl Store<'_> {

@@ -85,7 +85,7 @@ impl Kind {
 pub(super) struct IndexEntry(pub String);
 record!(IndexEntry);
 
-/// A record of which only the existence or the version counts.
+/// An empty record. Readers use only its existence or its version.
 #[derive(Encode, Decode)]
 pub(super) struct Marker;
 record!(Marker);

@@ -1,7 +1,7 @@
 //! The JSON of a backup. The names of the fields are those of Vault's `keysutil.Policy`.
 //!
 //! Private keys are bare integers of up to 4096 bits there. `serde_json` would copy them into
-//! strings that it does not wipe, so they take another way in both directions.
+//! strings that it does not wipe, so this file parses and writes their digits itself.
 
 use std::{collections::BTreeMap, fmt, io};
 
@@ -15,7 +15,7 @@ use crate::{Error, Secret, SecretText, decode_base64, encoding::BASE64};
 
 /// Digits of the largest number with 4096 bits.
 const MAX_DIGITS: usize = 1_234;
-/// Every other number of a backup has fewer digits than this.
+/// Minimum number of digits of an integer that is key material. All other integers are shorter.
 const MIN_QUOTED_DIGITS: usize = 20;
 
 #[derive(Default, Serialize, Deserialize)]
@@ -161,7 +161,7 @@ impl Backup {
     }
 }
 
-/// Puts quotes around long integers, so that the parser lends their digits without a copy.
+/// Puts quotes around long integers, so that the parser borrows their digits instead of copying.
 fn quote_long_numbers(json: &[u8]) -> Secret {
     let mut quoted = Secret::new(Vec::with_capacity(json.len() + 2 * (json.len() / MIN_QUOTED_DIGITS)));
     let (mut in_string, mut is_escaped) = (false, false);
@@ -174,7 +174,7 @@ fn quote_long_numbers(json: &[u8]) -> Secret {
     quoted
 }
 
-/// Writes the bytes that [`Number`] serializes as they are.
+/// A JSON formatter that writes the digits of a [`Number`] without quotes.
 struct BareDigits;
 
 impl serde_json::ser::Formatter for BareDigits {

@@ -36,7 +36,7 @@ pub fn backup(key: &mut Key, versions: &[StoredVersion], now_ms: u64) -> Result<
     Ok(backup)
 }
 
-/// Returns a backup without asking whether the key allows it.
+/// Returns a backup without checking whether the key allows it.
 ///
 /// It is for tools that have the key material and send it to a server. A server calls [`backup`].
 pub fn encode_backup(key: &Key, versions: &[StoredVersion]) -> Result<SecretText, Error> {

@@ -14,7 +14,7 @@ const MAX_TAGS: usize = 50;
 const MAX_TAG_NAME_BYTES: usize = 128;
 const MAX_TAG_VALUE_BYTES: usize = 256;
 
-/// The only use of a key.
+/// The one purpose to which a key is restricted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub enum Usage {
     /// Encrypt and decrypt.
@@ -60,7 +60,7 @@ impl fmt::Display for Usage {
     }
 }
 
-/// Whether a key works.
+/// The state of a key in its life cycle. Only an enabled key can be used.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub enum State {
     /// The key works.

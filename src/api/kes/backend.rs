@@ -1,4 +1,4 @@
-//! The interface between the KES router and the place of its keys, identities and policies.
+//! The interface between the KES router and the store of its keys, identities and policies.
 
 use super::{Call, KesResult};
 use crate::{policy::kes::KesPolicy, secret::SecretBytes};
@@ -70,7 +70,7 @@ pub trait Backend: Send + Sync + 'static {
     fn identity(&self, call: Call) -> impl Future<Output = KesResult<IdentityInfo>> + Send;
 }
 
-/// What a client lists.
+/// The kind of object that a client lists.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Listing {
     /// The names of keys.
@@ -109,7 +109,7 @@ impl Cipher {
     }
 }
 
-/// The origin of a key, a policy or an identity.
+/// Creation time and creator of a key, a policy or an identity.
 #[derive(Debug, Clone)]
 pub struct Created {
     /// The time, in RFC 3339.

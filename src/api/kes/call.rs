@@ -12,7 +12,7 @@ use crate::{
 /// Maximum length of a request body, as in KES.
 pub(super) const MAX_BODY_BYTES: usize = 1_000_000;
 
-/// What an endpoint does.
+/// The operation of an endpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Action {
     Version,

@@ -42,7 +42,7 @@ const HAS_FILTER: MinioError = MinioError::new(
     "This server does not filter keys by status or usage. Each key in the list has both fields.",
 );
 
-/// What a client asks for.
+/// An endpoint of the key APIs of MinIO and RustFS.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Endpoint {
     /// `mc alias set` asks for the region of a random bucket, to check its access key.

@@ -55,8 +55,9 @@ impl FrontEnd for MinioApi {
         )
     }
 
-    /// The request gets its credential later, because the signature covers the body. So the body
-    /// has the limits of a client without credentials. No endpoint reads it.
+    /// Returns the vault request without a credential, because the signature covers the body.
+    ///
+    /// So the body has the limits of a client without credentials. No endpoint reads it.
     fn translate(&self, _: &Core, _: &ListenerRules, head: &Parts) -> Result<VaultRequest, Box<Response>> {
         match Call::parse(head).and_then(|call| call.to_request(&self.mount)) {
             Ok(request) => Ok(VaultRequest { request, context: RequestContext::default() }),

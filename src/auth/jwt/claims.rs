@@ -158,12 +158,12 @@ pub(super) fn clock_skew_s(role: &Role) -> i64 {
     leeway(role.clock_skew_leeway_s, DEFAULT_CLOCK_SKEW_S)
 }
 
-/// A leeway of 0 is the default, and a negative one is none.
+/// Returns a leeway in seconds. The setting 0 selects the default, and a negative one gives 0.
 fn leeway(configured_s: i64, default_s: i64) -> i64 {
     if configured_s == 0 { default_s } else { configured_s.max(0) }
 }
 
-/// A single value stands for a list with this value.
+/// Returns the items of a list, or a single value as the only item.
 pub(super) fn as_list(value: &Value) -> &[Value] {
     value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice)
 }

@@ -27,7 +27,7 @@ use crate::{
 const REFRESH_AFTER: Duration = Duration::from_secs(5 * 60);
 /// How long keys are used while the provider does not answer.
 const MAX_AGE: Duration = Duration::from_secs(24 * 3_600);
-/// Anyone can cause a fetch with an unknown key. After a burst, there is one in each such interval.
+/// Minimum time between fetches after a burst. Any client can cause a fetch with an unknown key.
 const FETCH_INTERVAL: Duration = Duration::from_secs(5);
 const FETCH_BURST: u32 = 4;
 
@@ -60,7 +60,7 @@ struct Cache {
     booked_until: Instant,
 }
 
-/// What a server publishes.
+/// The signing keys of a server, and its OpenID Connect endpoints if it has any.
 pub(super) struct KeysAndEndpoints {
     keys: Vec<Key>,
     /// Empty without discovery.

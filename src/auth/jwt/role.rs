@@ -200,7 +200,7 @@ fn set<T>(setting: &mut T, sent: Option<T>) {
     }
 }
 
-/// Reads a field that has two possible values. Returns true for `other`.
+/// Returns whether the field `name` is `other`. A value other than that or `default` is an error.
 fn choice(name: &str, sent: Option<String>, default: &str, other: &str) -> Result<bool, ApiError> {
     match sent.unwrap_or_default() {
         sent if sent.is_empty() || sent == default => Ok(false),

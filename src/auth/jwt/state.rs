@@ -18,7 +18,7 @@ use crate::{
 
 /// How long a user has for a login.
 const LIFETIME_MS: u64 = 10 * 60 * 1_000;
-/// Anyone can let a login fail. So a failure is recorded only while there are fewer records than this.
+/// Number of used states from which failed logins get no record. Any client can cause a failure.
 const MAX_RECORDS_FOR_FAILURES: u64 = 10_000;
 const USED: &str = "used-state";
 

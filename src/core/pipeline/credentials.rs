@@ -29,6 +29,8 @@ impl UncheckedCall<'_> {
         }
     }
 
+    /// Checks a KES identity, and returns a token record for it.
+    ///
     /// The record has no ACL policies. Its `role` is the name of the KES policy.
     fn check_kes_identity(
         &self,

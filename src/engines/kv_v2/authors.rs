@@ -1,4 +1,4 @@
-//! Who has written and deleted the versions of a key, as Vault 2.0 shows it in the metadata.
+//! The clients that wrote and deleted the versions of a key. Vault 2.0 shows them in the metadata.
 
 use bincode::{Decode, Encode};
 use serde_json::{Value, json};
@@ -61,14 +61,14 @@ impl Authors {
         self.0.last_mut().expect("one was just added")
     }
 
-    /// Records who has written a version.
+    /// Records the author of a new version.
     pub fn add_creation(&mut self, number: u64, author: Option<Author>) {
         if let Some(author) = author {
             self.make_latest(author).created.push(number);
         }
     }
 
-    /// Records who has deleted a version, or with `is_deleted` false, who has undeleted it.
+    /// Records the author of a deletion, or of an undeletion if `is_deleted` is false.
     pub fn add_deletion(&mut self, number: u64, is_deleted: bool, author: Option<Author>) {
         self.0.iter_mut().for_each(|changes| changes.deleted.retain(|other| *other != number));
         if let Some(author) = author {

@@ -83,7 +83,7 @@ pub(super) struct Metadata {
     pub custom: Option<BTreeMap<String, String>>,
     /// The versions from `first_version` to `current_version`, without gaps.
     pub versions: Vec<VersionMeta>,
-    /// Who has written and deleted them.
+    /// The clients that wrote and deleted the versions.
     pub authors: Authors,
 }
 

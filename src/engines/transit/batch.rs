@@ -30,7 +30,7 @@ pub type Item = Map<String, Value>;
 /// The computation for one item.
 pub type Job = Box<dyn FnOnce() -> Result<Output, ApiError> + Send>;
 
-/// A function that reads what one item needs, and returns its job.
+/// A function that reads the key versions for one item, and returns the job of that item.
 type JobBuilder<'a> = dyn Fn(&Arc<Key>, &Item, &mut MountView) -> Result<Job, ApiError> + 'a;
 
 /// The result of one item.
@@ -106,7 +106,7 @@ impl<'a> Items<'a> {
 }
 
 impl KeyOperation {
-    /// Runs the operation with the key in the path of the request. `job` describes one item's work.
+    /// Runs the operation with the key in the path of the request. `job` builds the job of an item.
     pub fn run(
         self,
         request: &EngineRequest<'_>,
@@ -132,8 +132,10 @@ impl KeyOperation {
         view.prepared()
     }
 
-    /// Runs the operation in the transaction. A key that the transaction creates must be used so,
-    /// because the next run of the request would create another one.
+    /// Runs the operation in the transaction.
+    ///
+    /// Use it for a key that this transaction creates. Slow work would run the request again, and
+    /// that run would create another key.
     pub fn run_inline(
         self,
         key: &Arc<Key>,

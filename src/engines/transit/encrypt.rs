@@ -370,7 +370,8 @@ fn items<'a>(request: &EngineRequest<'a>) -> Result<Items<'a>, ApiError> {
     Ok(items)
 }
 
-/// Vault's ciphertexts of a batch are not bound to the request's `associated_data`, so ours are not.
+/// Returns a warning if a batch has `associated_data` beside `batch_input`. As in Vault, that value
+/// does not apply to the items.
 fn batch_warnings(request: &EngineRequest<'_>, items: &Items<'_>) -> Vec<String> {
     let is_ignored = items.is_batch && Items::only(request).count_with("associated_data") > 0;
     let warning = "associated_data beside batch_input is ignored; set it in each item";

@@ -3,7 +3,7 @@
 //! [`store::version`](super::store::version) connects each such version to its HSM, so operations
 //! have the same code as for other keys. But they block, and must run in the queue of that HSM.
 //!
-//! The HSM is no part of a transaction. So a key is created in it before the commit that stores its
+//! The HSM is not part of a transaction. So a key is created in it before the commit that stores its
 //! version, and destroyed by a task after the commit that removes its version.
 
 use std::sync::Arc;
@@ -24,7 +24,7 @@ pub const DESTROY: &str = "destroy-in-hsm";
 #[derive(Clone)]
 struct Generated(StoredVersion);
 
-/// Describes work that calls the HSM with this name.
+/// Returns a preparation that runs `work` in the queue of the HSM with this name.
 ///
 /// # Errors
 /// [`KeyErrorCode::Unavailable`] if this node does not have the HSM.

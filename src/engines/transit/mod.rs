@@ -152,7 +152,7 @@ fn path_below<'a>(request: &EngineRequest<'a>) -> &'a str {
     request.path.split_once('/').map_or("", |(_, below)| below)
 }
 
-/// Describes slow work with key material, which runs on a thread of `queue`.
+/// Returns a preparation that runs `work` on a thread of `queue`, and then wipes the stack.
 fn slow_work<T: Send + Sync + 'static>(
     queue: CpuQueue,
     client: &str,

@@ -9,7 +9,7 @@ use crate::config::Pkcs11Config;
 use crate::seal::SealError;
 use crate::secret::SecretBytes;
 
-/// The way to one PKCS#11 token, for a seal or for the keys of clients.
+/// Connects and logs in to one PKCS#11 token, for a seal or for transit keys.
 pub(super) struct Connector {
     /// Start of every message, such as `seal "zone-a"`.
     pub(super) title: String,
@@ -19,7 +19,7 @@ pub(super) struct Connector {
     pub(super) refused: RefusedPin,
 }
 
-/// Why there is no login to the token.
+/// The reason why the login to a token failed.
 pub(super) enum ConnectError {
     /// The token or the configuration does not permit it.
     Failed(SealError),

@@ -82,7 +82,7 @@ impl HsmToken {
         }
     }
 
-    /// The token also encrypts with RSA, so that it makes no ciphertext that it cannot decrypt.
+    /// Encrypts on the token. It does so for RSA, too, so that it can decrypt every ciphertext.
     fn encrypt_with(&self, id: &[u8], cipher: &HsmCipher, text: &[u8]) -> Result<SecretBytes, Failure> {
         let session = self.session()?;
         let ciphertext = match cipher {
