@@ -38,7 +38,7 @@
 //! [`Error::OutcomeUnknown`]. So one call never rotates a key twice.
 //!
 //! # Tokens
-//! The client renews its token after half of its lifetime. With AppRole or a certificate, it logs
+//! The client renews its token after half of its lifetime. Unless it was given a token, it logs
 //! in again when the token cannot be renewed or the server refuses it. Concurrent requests share
 //! that login.
 //!
