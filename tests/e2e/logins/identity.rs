@@ -2,6 +2,11 @@
 
 use std::{path::Path, process::Command, time::Duration};
 
+use aws_lc_rs::{
+    rand::SystemRandom,
+    signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair},
+};
+use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use futures_util::{StreamExt as _, future::join_all, stream};
 use keystead_chaos::{Client, Cluster, Process, wait};
 use serde_json::{Value, json};
@@ -277,6 +282,74 @@ async fn large_groups_and_many_groups_fit_a_transaction() {
     assert_eq!(read(&root, "secret/metadata/p49").await["versions"]["1"]["created_by"], author);
 }
 
+/// Logs in as `ana` with a JWT that names these groups. Returns the token.
+async fn login_with_groups(root: &Client, mount: &str, key: &rcgen::KeyPair, groups: &[String]) -> String {
+    let now_s = keystead_raft::wall_ms() / 1_000;
+    let claims = json!({ "sub": "ana", "iat": now_s, "exp": now_s + 600, "groups": groups });
+    let signed =
+        [json!({ "alg": "ES256" }), claims].map(|part| URL_SAFE_NO_PAD.encode(part.to_string())).join(".");
+    let key = EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, &key.serialize_der()).unwrap();
+    let signature = key.sign(&SystemRandom::new(), signed.as_bytes()).unwrap();
+    let body = json!({ "role": "r", "jwt": format!("{signed}.{}", URL_SAFE_NO_PAD.encode(signature)) });
+    text(&post(root, &format!("auth/{mount}/login"), body).await["auth"]["client_token"])
+}
+
+#[tokio::test]
+async fn login_changes_only_the_external_groups_of_its_mount() {
+    let cluster = Box::pin(one_node().ready()).await.unwrap();
+    let root = client(&cluster, 0);
+    let key = rcgen::KeyPair::generate().unwrap();
+    let ana = create(&root, "entity", json!({ "name": "ana" })).await;
+    // More groups than one transaction can write. Both mounts have a group with the first name.
+    let names: Vec<String> = (0..270).map(|n| format!("g{n}")).collect();
+    let mut last_alias = String::new();
+    for (mount, count) in [("a", names.len()), ("b", 1)] {
+        post(&root, &format!("sys/auth/{mount}"), json!({ "type": "jwt" })).await;
+        let accessor = read(&root, &format!("sys/auth/{mount}")).await["accessor"].take();
+        let config =
+            json!({ "jwt_validation_pubkeys": [key.public_key_pem()], "jwt_supported_algs": "ES256" });
+        post(&root, &format!("auth/{mount}/config"), config).await;
+        let role = json!({ "role_type": "jwt", "bound_subject": "ana", "user_claim": "sub", "groups_claim": "groups" });
+        post(&root, &format!("auth/{mount}/role/r"), role).await;
+        create(
+            &root,
+            "entity-alias",
+            json!({ "name": "ana", "mount_accessor": accessor, "canonical_id": ana }),
+        )
+        .await;
+        for name in &names[..count] {
+            let own = format!("{mount}-{name}");
+            let group =
+                create(&root, "group", json!({ "name": own, "type": "external", "policies": own })).await;
+            let alias =
+                json!({ "name": name.to_uppercase(), "mount_accessor": accessor, "canonical_id": group });
+            last_alias = create(&root, "group-alias", alias).await;
+        }
+    }
+    let first = root.clone().with_token(login_with_groups(&root, "b", &key, &names).await);
+    let policies = async || read(&first, "auth/token/lookup-self").await["identity_policies"].take();
+    assert_eq!(policies().await, json!(["b-g0"]));
+    for _ in 0..3 {
+        login_with_groups(&root, "a", &key, &names).await;
+        assert_eq!(policies().await.as_array().unwrap().len(), names.len() + 1);
+    }
+    let members = async |name: &str| {
+        read(&root, &format!("identity/group/name/a-{name}")).await["member_entity_ids"].take()
+    };
+    for name in &names {
+        assert_eq!(members(name).await, json!([ana]), "{name}");
+    }
+    login_with_groups(&root, "a", &key, &names[1..2]).await;
+    assert_eq!(policies().await, json!(["a-g1", "b-g0"]));
+    for name in &names[2..] {
+        assert_ne!(members(name).await, json!([ana]), "{name}");
+    }
+    call(&root, "DELETE", &format!("identity/group-alias/id/{last_alias}"), None).await;
+    assert_eq!(policies().await, json!(["a-g1"]));
+    call(&root, "DELETE", "identity/group/name/a-g1", None).await;
+    assert_eq!(policies().await, Value::Null);
+}
+
 #[tokio::test]
 async fn audit_entries_name_the_entity() {
     let cluster = Box::pin(one_node().ready()).await.unwrap();
@@ -302,7 +375,7 @@ async fn tokens_from_before_an_upgrade_work_without_an_entity() {
     enable_approle(&root, "a").await;
     let (token, id) = login(&root, "a", json!({})).await;
     assert_eq!(id, "");
-    refused(&root, "identity/entity", json!({}), "upgrade all nodes").await;
+    let early = root.call("POST", "identity/entity", Some(&json!({}))).await.unwrap();
     cluster.at(0).stop().await.unwrap();
     cluster.at(0).configure(|config| config.binary = None);
     Box::pin(cluster.start_and_unseal(0)).await.unwrap();
@@ -318,6 +391,7 @@ async fn tokens_from_before_an_upgrade_work_without_an_entity() {
         post(&root.with_token(token), "auth/token/renew-self", json!({})).await["auth"]["entity_id"],
         ""
     );
+    assert!(early.errors().contains("upgrade all nodes"), "{}", early.text());
 }
 
 #[tokio::test]
