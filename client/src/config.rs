@@ -61,7 +61,17 @@ pub enum Login {
         /// The file with the JWT.
         file: PathBuf,
     },
+    /// The token of a Kubernetes service account. The client reads the file for each login.
+    Kubernetes {
+        /// The name of the role.
+        role: String,
+        /// The file with the token, usually [`POD_TOKEN_FILE`].
+        file: PathBuf,
+    },
 }
+
+/// The file in which a pod finds the token of its service account.
+pub const POD_TOKEN_FILE: &str = "/var/run/secrets/kubernetes.io/serviceaccount/token";
 
 impl Config {
     /// Creates a configuration with defaults. `addresses` are URLs, separated by commas.
@@ -91,6 +101,7 @@ impl Config {
     /// | `ADDR` | addresses, separated by commas; required |
     /// | `TOKEN` | use this token |
     /// | `ROLE_ID`, `SECRET_ID` | without a token: log in with AppRole |
+    /// | `KUBERNETES_ROLE` | without the above: log in with the token of this pod, or the one in `JWT_FILE` |
     /// | `JWT_FILE`, `JWT_ROLE` | without the above: log in with the JWT in this file |
     /// | `CLIENT_CERT`, `CLIENT_KEY`, `CERT_ROLE` | the client certificate; without the above: log in with it |
     /// | `CACERT`, `CAPATH`, `TLS_SERVER_NAME`, `SKIP_VERIFY`, `PROXY_ADDR` | as for the command line |
@@ -143,6 +154,11 @@ fn login(variables: &Environment) -> Result<Login, Error> {
         Ok(Login::Token(token.into()))
     } else if let Some(role_id) = value("ROLE_ID") {
         Ok(Login::AppRole { role_id: role_id.to_owned(), secret_id: value("SECRET_ID").map(Into::into) })
+    } else if let Some(role) = value("KUBERNETES_ROLE") {
+        Ok(Login::Kubernetes {
+            role: role.to_owned(),
+            file: value("JWT_FILE").unwrap_or(POD_TOKEN_FILE).into(),
+        })
     } else if let Some(file) = value("JWT_FILE") {
         Ok(Login::Jwt { role: value("JWT_ROLE").map(str::to_owned), file: file.into() })
     } else if value("CLIENT_CERT").is_some() {

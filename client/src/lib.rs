@@ -68,7 +68,7 @@ pub mod transport;
 pub use ciphertext::Ciphertext;
 pub use client::Client;
 pub use cluster::{Request, Response};
-pub use config::{Config, Login};
+pub use config::{Config, Login, POD_TOKEN_FILE};
 pub use context::{EncryptionContext, OperationContext};
 pub use encryption::DataKey;
 pub use error::{ERROR_HEADER, Error};

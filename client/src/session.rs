@@ -188,6 +188,7 @@ fn login_request(credentials: &Credentials) -> Result<Request, Error> {
         Login::Certificate { role } => {
             post("cert").json(&serde_json::json!({ "name": role.as_deref().unwrap_or_default() }))
         }
+        Login::Kubernetes { role, file } => with_jwt(post("kubernetes"), role, file),
         Login::Jwt { role, file } => with_jwt(post("jwt"), role.as_deref().unwrap_or_default(), file),
     }
 }

@@ -6,4 +6,5 @@
 pub mod approle;
 pub mod cert;
 pub mod jwt;
+pub mod kubernetes;
 pub mod userpass;

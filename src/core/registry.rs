@@ -28,6 +28,7 @@ pub const AUTH_METHODS: &[&dyn AuthMethod] = &[
     &auth::cert::Cert,
     &auth::jwt::JWT,
     &auth::jwt::OIDC,
+    &auth::kubernetes::Kubernetes,
     &auth::userpass::Userpass,
 ];
 
@@ -38,8 +39,7 @@ const BUILT_IN: [&str; 4] = ["cubbyhole", "identity", "system", "token"];
 const MISSING_ENGINES: &str = "ad alicloud aws azure consul database gcp gcpkms keymgmt kmip kubernetes ldap mongodbatlas nomad openldap pki rabbitmq ssh terraform totp transform";
 
 /// Vault's other auth methods. An error message names them.
-const MISSING_METHODS: &str =
-    "alicloud aws azure cf gcp github kerberos kubernetes ldap oci okta pcf radius saml";
+const MISSING_METHODS: &str = "alicloud aws azure cf gcp github kerberos ldap oci okta pcf radius saml";
 
 /// Returns the engine or auth method that serves a mount.
 ///
@@ -224,7 +224,7 @@ mod tests {
         assert_eq!(engine("pki"), "\"pki\" is not supported yet");
         assert_eq!(engine("system"), "mount type of \"system\" is not mountable");
         assert_eq!(engine("nosuch"), "plugin not found in the catalog: nosuch");
-        let method = auth_method_by_type("kubernetes").err().map(|error| error.to_string());
-        assert_eq!(method.unwrap(), "\"kubernetes\" is not supported yet");
+        let method = auth_method_by_type("github").err().map(|error| error.to_string());
+        assert_eq!(method.unwrap(), "\"github\" is not supported yet");
     }
 }

@@ -13,7 +13,7 @@ supported:
     terminationGracePeriodSeconds, preStopSleepSeconds, preStop, postStart, extraInitContainers, extraContainers,
     extraPorts, shareProcessNamespace, hostNetwork, hostAliases, affinity, topologySpreadConstraints, tolerations,
     nodeSelector, priorityClassName, annotations, extraLabels, statefulSet, uid, gid, serviceAccount, service,
-    ingress, route, httproute, networkPolicy, kes]
+    ingress, route, httproute, networkPolicy, kes, authDelegator]
   server.image: [repository, tag, pullPolicy]
   server.kes: [enabled, from]
   server.ha: [enabled, replicas, apiAddr, clusterAddr, raft, config, disruptionBudget]
@@ -29,6 +29,7 @@ supported:
     enabled, execCommand, failureThreshold, initialDelaySeconds, periodSeconds, successThreshold, timeoutSeconds]
   server.statefulSet: [annotations, securityContext]
   server.statefulSet.securityContext: [pod, container]
+  server.authDelegator: [enabled]
   server.serviceAccount: [create, name, createSecret, annotations, extraLabels, serviceDiscovery]
   server.serviceAccount.serviceDiscovery: [enabled]
   server.service: [
@@ -50,7 +51,6 @@ supported:
 # Values of Vault's chart that are harmless. The notes of a release list those that are set.
 withoutEffect:
   global.psp.annotations: Kubernetes has no PodSecurityPolicy any more
-  server.authDelegator: Keystead has no Kubernetes auth method
   server.enterpriseLicense: Keystead needs no license
   server.configAnnotation: &checksum the pods always have the annotation checksum/config
   server.includeConfigAnnotation: *checksum

@@ -174,6 +174,10 @@ server:
   annotations: null
   extraLabels: null
 
+  # Lets the nodes check the tokens of service accounts, which the auth method kubernetes needs.
+  authDelegator:
+    enabled: true
+
   serviceAccount:
     create: true # false uses an existing account
     name: "" # default: the name of the objects

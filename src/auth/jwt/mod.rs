@@ -19,6 +19,7 @@ use std::sync::{Arc, LazyLock};
 use schemars::JsonSchema;
 use serde::Deserialize;
 
+pub(super) use self::signature::{is_public_key, is_signed_by};
 use self::{claims::Claims, provider::Provider, role::ParsedRole, signature::SignedToken, state::State};
 use crate::{
     framework::{

@@ -39,6 +39,17 @@ pub(super) fn is_supported(algorithm: &str) -> bool {
     algorithms().iter().any(|(name, ..)| *name == algorithm)
 }
 
+/// Whether a text is a public key or a certificate in PEM that can verify tokens.
+pub fn is_public_key(pem: &str) -> bool {
+    Key::from_pem(pem).is_some()
+}
+
+/// Whether one of these keys in PEM has signed a token.
+pub fn is_signed_by(token: &str, pems: &[String]) -> bool {
+    let keys: Vec<_> = pems.iter().filter_map(|pem| Key::from_pem(pem)).collect();
+    SignedToken::parse(token, &[]).is_ok_and(|token| token.verify(&keys).is_some())
+}
+
 /// A public key, parsed for each algorithm that it can be used with.
 pub(super) struct Key {
     id: Option<String>,

@@ -1,5 +1,6 @@
 //! `login`: logs in with a token or an auth method.
 
+use keystead_client::POD_TOKEN_FILE;
 use serde_json::{Map, Value, json};
 use zeroize::Zeroizing;
 
@@ -130,6 +131,10 @@ pub fn help(method: &str) -> Option<&'static str> {
             "Usage: login -method=jwt [role=ROLE] [jwt=@FILE]\n\n  Logs in with a JSON Web Token. jwt=- reads it from stdin. \
              Without a JWT, the command asks for it."
         }
+        "kubernetes" => {
+            "Usage: login -method=kubernetes role=ROLE [token_path=FILE | jwt=TOKEN]\n\n  Logs in with the token of a \
+             Kubernetes service account. By default, it is the token of this pod."
+        }
         "oidc" => login_oidc::HELP,
         "cert" => {
             "Usage: login -method=cert -client-cert=FILE -client-key=FILE [name=ROLE]\n\n  Logs in with a TLS client \
@@ -164,6 +169,16 @@ fn log_in(invocation: &mut Invocation<'_, '_>, method: &str, path: &str) -> Resu
                 Some(jwt) => jwt,
                 None => ask_for(invocation, "JWT")?,
             };
+            let role = given("role").unwrap_or_default();
+            (format!("auth/{path}/login"), json!({ "role": role.as_str(), "jwt": jwt.trim() }))
+        }
+        "kubernetes" => {
+            let file = given("token_path").unwrap_or_else(|| POD_TOKEN_FILE.to_owned().into());
+            let jwt = given("jwt").map_or_else(|| std::fs::read_to_string(&*file).map(Zeroizing::new), Ok);
+            let jwt = jwt.map_err(|error| {
+                invocation.ui.error(&format!("Error authenticating: cannot read {}: {error}", *file));
+                2
+            })?;
             let role = given("role").unwrap_or_default();
             (format!("auth/{path}/login"), json!({ "role": role.as_str(), "jwt": jwt.trim() }))
         }

@@ -2,3 +2,4 @@
 
 mod identity;
 mod jwt;
+mod kubernetes;

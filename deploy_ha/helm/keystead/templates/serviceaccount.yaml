@@ -35,3 +35,27 @@ roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $fullname }
 subjects:
   - { kind: ServiceAccount, name: {{ $name }} }
 {{- end }}
+{{- if .Values.server.authDelegator.enabled }}
+{{- /* These objects have no namespace, so their name has it. */}}
+{{- $role := printf "%s-%s-auth" (include "keystead.namespace" .) (include "keystead.fullname" .) }}
+---
+# The auth method kubernetes reviews tokens, reads the labels of namespaces for selectors, and
+# checks at a renewal that the service account still exists.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: {{ $role }}
+  labels: {{- include "keystead.labels" . | nindent 4 }}
+rules:
+  - { apiGroups: [authentication.k8s.io], resources: [tokenreviews], verbs: [create] }
+  - { apiGroups: [""], resources: [namespaces, serviceaccounts], verbs: [get] }
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: {{ $role }}
+  labels: {{- include "keystead.labels" . | nindent 4 }}
+roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: {{ $role }} }
+subjects:
+  - { kind: ServiceAccount, name: {{ $name }}, namespace: {{ include "keystead.namespace" . }} }
+{{- end }}

@@ -1,0 +1,224 @@
+//! Roles: which service accounts may log in, and which token they get.
+
+use std::collections::BTreeMap;
+
+use bincode::{Decode, Encode};
+use schemars::JsonSchema;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::api_server::{ApiServer, Failure, ServiceAccount};
+use crate::{
+    framework::{EngineRequest, MountView, TokenFields, TokenParams, list_response},
+    logical::{
+        ApiError, HandlerResult, ResponseBody, fields::NoFields, glob_matches, json::into_object,
+        record::record,
+    },
+};
+
+const ROLES: &str = "role";
+const MAX_NAME_BYTES: usize = 256;
+const MAX_SELECTOR_BYTES: usize = 8_192;
+
+/// A role.
+#[derive(Clone, Default, Encode, Decode)]
+pub struct Role {
+    pub name: String,
+    account_names: Vec<String>,
+    namespaces: Vec<String>,
+    /// The text of a [`LabelSelector`], or an empty one.
+    namespace_selector: String,
+    audience: String,
+    /// Whether the alias of a login is `namespace/name`, and not the UID.
+    pub alias_is_name: bool,
+    pub token: TokenParams,
+}
+record!(Role);
+
+#[derive(Deserialize, JsonSchema)]
+pub struct RoleFields {
+    /// Names of the service accounts that may log in. "*" matches any text.
+    bound_service_account_names: Option<Vec<String>>,
+    /// Their namespaces. "*" matches any text.
+    bound_service_account_namespaces: Option<Vec<String>>,
+    /// A label selector in JSON or YAML for further namespaces. The reviewer must get namespaces.
+    bound_service_account_namespace_selector: Option<String>,
+    /// Audience that a token must have. Without it, tokens for every audience can log in.
+    audience: Option<String>,
+    /// Name of the entity alias: serviceaccount_uid (the default) or serviceaccount_name.
+    alias_name_source: Option<String>,
+    /// Former name of token_num_uses.
+    num_uses: Option<i64>,
+}
+
+/// A label selector of Kubernetes. All of its conditions must hold.
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields, rename_all = "camelCase")]
+struct LabelSelector {
+    match_labels: BTreeMap<String, String>,
+    match_expressions: Vec<Requirement>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Requirement {
+    key: String,
+    operator: Operator,
+    #[serde(default)]
+    values: Vec<String>,
+}
+
+#[derive(Deserialize)]
+enum Operator {
+    In,
+    NotIn,
+    Exists,
+    DoesNotExist,
+}
+
+impl LabelSelector {
+    /// Parses JSON or YAML. `None` also for a selector without a condition, which would match all.
+    fn parse(text: &str) -> Option<Self> {
+        let selector: Self =
+            serde_saphyr::from_str(Some(text).filter(|text| text.len() <= MAX_SELECTOR_BYTES)?).ok()?;
+        (selector.match_labels.len() + selector.match_expressions.len() > 0).then_some(selector)
+    }
+
+    fn matches(&self, labels: &BTreeMap<String, String>) -> bool {
+        let holds = |Requirement { key, operator, values }: &Requirement| {
+            let is_in = labels.get(key).is_some_and(|value| values.contains(value));
+            match operator {
+                Operator::In => is_in,
+                Operator::NotIn => !is_in,
+                Operator::Exists => labels.contains_key(key),
+                Operator::DoesNotExist => !labels.contains_key(key),
+            }
+        };
+        self.match_labels.iter().all(|(key, value)| labels.get(key) == Some(value))
+            && self.match_expressions.iter().all(holds)
+    }
+}
+
+impl Role {
+    /// Returns the audiences for the review of a token with these claims.
+    pub fn audiences(&self, claims: &Value) -> Vec<String> {
+        match &claims["aud"] {
+            _ if !self.audience.is_empty() => vec![self.audience.clone()],
+            Value::String(audience) => vec![audience.clone()],
+            other => {
+                other.as_array().into_iter().flatten().filter_map(Value::as_str).map(str::to_owned).collect()
+            }
+        }
+    }
+
+    /// Checks that the role admits a service account. `jwt` is the token of its login.
+    pub async fn check(
+        &self,
+        account: &ServiceAccount,
+        server: &ApiServer,
+        jwt: &str,
+    ) -> Result<(), Failure> {
+        let is_listed = |globs: &[String], name: &str| globs.iter().any(|glob| glob_matches(glob, name));
+        let is_bound_namespace = match LabelSelector::parse(&self.namespace_selector) {
+            _ if is_listed(&self.namespaces, &account.namespace) => true,
+            Some(selector) => selector.matches(&server.labels(&account.namespace, jwt).await?),
+            None => false,
+        };
+        let check = match (is_bound_namespace, is_listed(&self.account_names, &account.name)) {
+            (true, true) => return Ok(()),
+            (true, false) => "bound_service_account_names",
+            (false, _) => "bound_service_account_namespaces",
+        };
+        Err(Failure::new(check, format!("the role does not admit {account}")))
+    }
+}
+
+/// Returns the role with this name in lower case.
+pub fn find(name: &str, view: &mut MountView) -> Result<Option<Role>, ApiError> {
+    if name.is_empty() || name.len() > MAX_NAME_BYTES { Ok(None) } else { view.get(&[ROLES, name]) }
+}
+
+pub fn exists(request: &EngineRequest<'_>, view: &mut MountView) -> Result<bool, ApiError> {
+    Ok(find(request.param("name"), view)?.is_some())
+}
+
+pub fn list(request: &EngineRequest<'_>, _: NoFields, view: &mut MountView) -> HandlerResult {
+    list_response(view.list_page(&[ROLES], &request.original.page()?)?)
+}
+
+pub fn read(request: &EngineRequest<'_>, _: NoFields, view: &mut MountView) -> HandlerResult {
+    let role = find(request.param("name"), view)?.ok_or(ApiError::NotFound)?;
+    let mut data = into_object(json!({
+        "bound_service_account_names": role.account_names,
+        "bound_service_account_namespaces": (!role.namespaces.is_empty()).then_some(&role.namespaces),
+        "bound_service_account_namespace_selector": role.namespace_selector,
+        "alias_name_source": if role.alias_is_name { "serviceaccount_name" } else { "serviceaccount_uid" },
+    }));
+    if !role.audience.is_empty() {
+        data.insert("audience".to_owned(), role.audience.into());
+    }
+    role.token.add_to(&mut data);
+    Ok(ResponseBody::data(data))
+}
+
+pub fn write(
+    request: &EngineRequest<'_>,
+    (fields, mut token): (RoleFields, TokenFields),
+    view: &mut MountView,
+) -> HandlerResult {
+    let name = request.param("name");
+    if name.len() > MAX_NAME_BYTES {
+        return Err(ApiError::invalid(format!("the name of a role has at most {MAX_NAME_BYTES} bytes")));
+    }
+    let old = find(name, view)?.unwrap_or_default();
+    let mut role = Role {
+        name: name.to_owned(),
+        account_names: fields.bound_service_account_names.unwrap_or(old.account_names),
+        namespaces: fields.bound_service_account_namespaces.unwrap_or(old.namespaces),
+        namespace_selector: fields.bound_service_account_namespace_selector.unwrap_or(old.namespace_selector),
+        audience: fields.audience.unwrap_or(old.audience),
+        alias_is_name: match fields.alias_name_source.as_deref() {
+            None | Some("") => old.alias_is_name,
+            Some("serviceaccount_uid") => false,
+            Some("serviceaccount_name") => true,
+            Some(_) => {
+                return Err(ApiError::invalid(
+                    "invalid alias_name_source, must be one of: serviceaccount_uid, serviceaccount_name",
+                ));
+            }
+        },
+        token: old.token,
+    };
+    token.token_num_uses = token.token_num_uses.or(fields.num_uses);
+    role.token.change(token)?;
+    check_bounds(&role).map_err(ApiError::invalid)?;
+    view.put(&[ROLES, name], &role)?;
+    let warning = format!(
+        "Role {name} does not have an audience configured. While audiences are not required, consider specifying one \
+         if your use case would benefit from additional JWT claim verification."
+    );
+    Ok(ResponseBody::NoContent.with_warnings(Vec::from_iter(role.audience.is_empty().then_some(warning))))
+}
+
+fn check_bounds(role: &Role) -> Result<(), &'static str> {
+    let mixes_all = |globs: &[String]| globs.len() > 1 && globs.iter().any(|glob| glob == "*");
+    let has_selector = !role.namespace_selector.is_empty();
+    if role.account_names.is_empty() {
+        Err("\"bound_service_account_names\" can not be empty")
+    } else if role.namespaces.is_empty() && !has_selector {
+        Err(
+            "\"bound_service_account_namespaces\" can not be empty if \"bound_service_account_namespace_selector\" is not set",
+        )
+    } else if mixes_all(&role.account_names) || mixes_all(&role.namespaces) {
+        Err("can not mix \"*\" with values")
+    } else if has_selector && LabelSelector::parse(&role.namespace_selector).is_none() {
+        Err("invalid \"bound_service_account_namespace_selector\" configured")
+    } else {
+        Ok(())
+    }
+}
+
+pub fn delete(request: &EngineRequest<'_>, _: NoFields, view: &mut MountView) -> HandlerResult {
+    view.delete(&[ROLES, request.param("name")])?;
+    Ok(ResponseBody::NoContent)
+}
