@@ -71,6 +71,11 @@ impl Secret {
             .is_some_and(|ttl| ttl != 0)
     }
 
+    /// What a login still needs, if it waits for an MFA code.
+    pub fn mfa_requirement(&self) -> Option<&Value> {
+        self.auth.as_ref()?.get("mfa_requirement").filter(|requirement| requirement.is_object())
+    }
+
     /// Whether the response contains warnings.
     pub fn has_warnings(&self) -> bool {
         self.warnings.as_ref().is_some_and(|warnings| !warnings.is_empty())
@@ -153,7 +158,10 @@ impl Secret {
                 rows.push(("lease_renewable".into(), self.renewable.to_string()));
             }
         }
-        rows.extend(self.auth.iter().flat_map(auth_rows));
+        match self.mfa_requirement() {
+            Some(requirement) => rows.extend(mfa_rows(requirement)),
+            None => rows.extend(self.auth.iter().flat_map(auth_rows)),
+        }
         rows.extend(self.wrap_info.iter().flat_map(wrap_rows));
         for (name, value) in self.data.iter().flatten() {
             let duration = output::looks_like_duration(name);
@@ -243,6 +251,21 @@ fn auth_rows(auth: &Map<String, Value>) -> Vec<(String, String)> {
     }
     for (name, value) in auth.get("metadata").and_then(Value::as_object).into_iter().flatten() {
         rows.push((format!("token_meta_{name}"), output::format_go(value)));
+    }
+    rows
+}
+
+fn mfa_rows(requirement: &Value) -> Vec<(String, String)> {
+    let mut rows = vec![("mfa_request_id".to_owned(), output::format_go(&requirement["mfa_request_id"]))];
+    for (name, constraint) in requirement["mfa_constraints"].as_object().into_iter().flatten() {
+        for method in constraint["any"].as_array().into_iter().flatten() {
+            let prefix = format!("mfa_constraint_{name}_{}", output::format_go(&method["type"]));
+            for key in ["id", "uses_passcode", "name", "self_enrollment_enabled"] {
+                rows.extend(
+                    method.get(key).map(|value| (format!("{prefix}_{key}"), output::format_go(value))),
+                );
+            }
+        }
     }
     rows
 }

@@ -187,6 +187,7 @@ mod tests {
         assert_eq!(
             open,
             [
+                ("identity", "mfa/method/totp/self-enroll", Access::Public),
                 ("approle", "login", login),
                 ("cert", "login", login),
                 ("jwt", "login", login),

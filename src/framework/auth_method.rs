@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use super::{Engine, EngineRequest, MountView};
+use bincode::{Decode, Encode};
+
+use super::{Engine, EngineRequest, MountView, mfa};
 use crate::{
     identity::{self, Store},
     logical::{ApiError, HandlerResult, Logical, ResponseBody},
@@ -39,6 +41,9 @@ pub trait AuthMethod: Engine {
 }
 
 /// A client whose credentials an auth method has accepted.
+///
+/// It is stored while it waits for an MFA code, so a change needs a new version of that record.
+#[derive(Encode, Decode)]
 pub struct Login {
     /// The name of the client at this mount. All logins with one alias belong to one entity.
     pub alias: String,
@@ -59,9 +64,14 @@ impl Login {
 
 /// Ends a login whose credentials were accepted, and returns the response.
 ///
+/// If the login needs an MFA code and has none, the response asks for it and has no token.
+///
 /// # Errors
 /// When the entity is disabled, or the token is refused or cannot be written.
 pub fn login_response(login: &EngineRequest<'_>, accepted: Login, view: &mut MountView) -> HandlerResult {
+    if view.feature_level() >= identity::FEATURE_LEVEL {
+        return mfa::begin(login, accepted, view);
+    }
     finish_login(login.mount, accepted, login.unsealed, view.txn)
 }
 
@@ -71,7 +81,7 @@ pub fn login_response(login: &EngineRequest<'_>, accepted: Login, view: &mut Mou
 ///
 /// # Errors
 /// As [`login_response`].
-pub fn finish_login(
+pub(super) fn finish_login(
     mount: &MountEntry,
     accepted: Login,
     unsealed: &Unsealed,

@@ -8,7 +8,7 @@ use std::{
 use parking_lot::Mutex;
 
 use super::EngineRequest;
-use crate::logical::uuid;
+use crate::logical::{Request, uuid};
 
 /// Anyone can cause failed logins, so the log gets at most this many in each [`WINDOW`].
 const MAX_LINES: u64 = 200;
@@ -30,10 +30,15 @@ pub struct LoginLog {
 impl LoginLog {
     /// Creates the log of a login or a renewal.
     pub fn new(request: &EngineRequest<'_>) -> Self {
+        Self::at(request.original, &request.mount.path)
+    }
+
+    /// Creates the log of a request that continues a login at the mount with this path.
+    pub fn at(request: &Request, mount: &str) -> Self {
         Self {
-            request_id: request.original.id.0,
-            mount: request.mount.path.clone(),
-            client_address: request.original.client_address.clone(),
+            request_id: request.id.0,
+            mount: mount.to_owned(),
+            client_address: request.client_address.clone(),
         }
     }
 

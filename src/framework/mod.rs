@@ -10,6 +10,7 @@ pub mod help;
 mod http_client;
 pub mod lockout;
 mod login_log;
+pub mod mfa;
 pub mod openapi;
 pub mod route;
 mod token_params;

@@ -172,6 +172,7 @@ impl Store<'_> {
         let Some(entity) = self.entity(id)? else { return Ok(()) };
         self.report(Kind::Entity, "delete", id);
         self.update_entity_index(entity.index(), &IndexPaths::new(), id)?;
+        self.delete_mfa_secrets(id)?;
         self.delete(&[Kind::Entity.name(), id])
     }
 

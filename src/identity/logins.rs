@@ -84,7 +84,9 @@ impl Store<'_> {
         // An operator may have given the entity another account at this mount.
         let alias = entity.alias(&login.mount_accessor);
         if alias.is_some_and(|alias| alias.name.to_lowercase() == login.name.to_lowercase()) {
+            let old = entity.clone();
             self.set_external_groups(&mut entity, &login.mount_accessor, groups)?;
+            self.check_renewed_groups(&old, &entity)?;
         }
         self.save_entity(&mut entity)
     }

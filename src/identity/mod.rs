@@ -13,13 +13,16 @@
 //! - `structure`: which groups are members of which, and which groups are large.
 //! - `epoch`: written by every change of a group. A transaction depends on this one record instead
 //!   of all groups that it has read, and so does a cached ACL.
+//! - `mfa/`: the records of login MFA. See [`mfa`].
 //! - Indexes by name and by alias, which lead to an id. See [`store::Kind`].
 
 mod entities;
 mod groups;
 mod logins;
+mod mfa;
 mod store;
 mod templates;
+mod totp;
 
 use std::collections::BTreeSet;
 
@@ -27,8 +30,10 @@ pub use self::{
     entities::{Alias, Entity},
     groups::{Group, GroupAlias},
     logins::MAX_ALIAS_BYTES,
+    mfa::{Enforcement, MfaConfig, MfaMethod, MfaSecrets},
     store::{Kind, Store},
     templates::TemplateValue,
+    totp::{TotpSecret, TotpSettings},
 };
 use crate::{logical::Auth, token::normalize_names};
 

@@ -73,6 +73,8 @@ pub struct Request {
     pub token: Option<SecretString>,
     /// What authenticates the client instead of a token. Only a front end sets it.
     pub credential: Option<Box<Credential>>,
+    /// The values of the header `X-Vault-MFA`, which contain one-time codes.
+    pub mfa: Vec<SecretString>,
     /// Whether the client wants a redirect to the leader instead of a forwarded request.
     pub no_forward: bool,
     /// Lifetime of the wrapping token in seconds, if the client wants a wrapped response.
@@ -130,6 +132,7 @@ record!(WireV1);
 struct Wire {
     request: WireV1,
     credential: Option<Box<Credential>>,
+    mfa: Vec<SecretString>,
 }
 
 impl Record for Wire {
@@ -137,10 +140,11 @@ impl Record for Wire {
     const FEATURE_LEVEL: u32 = 4;
 
     fn upgrade(request: WireV1) -> Self {
-        Self { request, credential: None }
+        Self { request, credential: None, mfa: Vec::new() }
     }
 
     fn downgrade(&self) -> Option<WireV1> {
+        // Such a cluster has no MFA, and ignores the codes.
         self.credential.is_none().then(|| self.request.clone())
     }
 }
@@ -162,6 +166,7 @@ impl Request {
             data: Map::new(),
             token: None,
             credential: None,
+            mfa: Vec::new(),
             no_forward: false,
             wrap_ttl_s: None,
             client_address: String::new(),
@@ -195,12 +200,12 @@ impl Request {
             internal: self.internal,
             headers: self.headers.clone(),
         };
-        Wire { request, credential: self.credential.clone() }.to_bytes(feature_level)
+        Wire { request, credential: self.credential.clone(), mfa: self.mfa.clone() }.to_bytes(feature_level)
     }
 
     /// Decodes a forwarded request, with the same checks as for a client's request.
     pub fn decode(bytes: &[u8]) -> Result<Self, ApiError> {
-        let Wire { request: wire, credential } = Wire::from_bytes(bytes)?;
+        let Wire { request: wire, credential, mfa } = Wire::from_bytes(bytes)?;
         let path =
             RequestPath::from_decoded(wire.path).map_err(|error| ApiError::invalid(error.to_string()))?;
         Ok(Self {
@@ -211,6 +216,7 @@ impl Request {
             data: text_to_map(wire.data.expose())?,
             token: wire.token,
             credential,
+            mfa,
             no_forward: wire.no_forward,
             wrap_ttl_s: wire.wrap_ttl_s,
             client_address: wire.client_address,

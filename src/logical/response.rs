@@ -155,7 +155,8 @@ pub struct Logical {
 }
 
 /// The description of a new or renewed token. Fields and order are Vault's.
-#[derive(Clone, Encode, Decode, Serialize)]
+#[derive(Clone, Default, Encode, Decode, Serialize)]
+#[serde(remote = "Self")]
 pub struct Auth {
     /// The token.
     #[serde(serialize_with = "serialize_exposed")]
@@ -181,10 +182,31 @@ pub struct Auth {
     pub token_type: String,
     /// Whether the token is independent of its creator's token.
     pub orphan: bool,
-    /// Always `None`: multi-factor authentication is not supported.
+    /// For a login that waits for an MFA code: what it needs, as JSON text. There is no token then.
     pub mfa_requirement: Option<String>,
     /// Number of permitted uses. 0 means unlimited.
     pub num_uses: u64,
+}
+
+impl Auth {
+    /// Describes a login that waits for an MFA code.
+    pub fn pending(requirement: &Value) -> Self {
+        Self { mfa_requirement: Some(requirement.to_string()), ..Self::default() }
+    }
+}
+
+impl Serialize for Auth {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        // `Self::serialize` is the derived function.
+        let Some(text) = &self.mfa_requirement else { return Self::serialize(self, serializer) };
+        let requirement = text_to_map(text).map_err(serde::ser::Error::custom)?;
+        let pending = serde_json::json!({
+            "client_token": "", "accessor": "", "policies": null, "metadata": null, "lease_duration": 0,
+            "renewable": false, "entity_id": "", "token_type": "default", "orphan": false,
+            "mfa_requirement": requirement, "num_uses": 0,
+        });
+        pending.serialize(serializer)
+    }
 }
 
 /// The description of a wrapping token. Fields and order are Vault's.

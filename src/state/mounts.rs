@@ -33,7 +33,7 @@ pub const TRIM_SLASHES: &str = "trim_request_trailing_slashes";
 const TOKEN_STORE: &str = "token";
 
 /// Default and maximum lease duration of the server or of a mount, in seconds.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Encode, Decode)]
 pub struct LeaseLimits {
     /// Lease duration if the client requests none.
     pub default_s: u64,

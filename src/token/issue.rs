@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use bincode::{Decode, Encode};
+
 use super::{
     AccessorTarget, LoginAlias, TokenHash, TokenRecord, TokenType, batch, path_of, random_base62,
     random_token, token_hash,
@@ -27,6 +29,9 @@ const MAX_RECORD_BYTES: usize = 64 << 10;
 const INTERNAL_POLICIES: [&str; 2] = [lease::WRAPPING_POLICY, "control-group"];
 
 /// The properties of a token that is to be created.
+///
+/// It is part of the record of a login that waits for an MFA code.
+#[derive(Encode, Decode)]
 pub struct TokenRequest {
     /// The requested policies.
     pub policies: Vec<String>,

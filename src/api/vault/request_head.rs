@@ -60,6 +60,8 @@ pub(super) fn parse_head(parts: &Parts, rules: &ListenerRules) -> Result<VaultRe
         return Err(ApiError::PreconditionFailed("missing \"X-Vault-Request\" header".to_owned()));
     }
     request.token = token(headers);
+    let codes = headers.get_all("x-vault-mfa").iter().map(|value| String::from_utf8_lossy(value.as_bytes()));
+    request.mfa = codes.map(|text| SecretString::new(text.into_owned())).collect();
     request.wrap_ttl_s = wrap_ttl(headers)?;
     request.no_forward = headers.contains_key("x-vault-no-request-forwarding");
     let mut context = RequestContext { stale: accepts_stale(headers)?, ..RequestContext::default() };

@@ -185,6 +185,7 @@ fn write(invocation: &mut Invocation<'_, '_>) -> Outcome {
         }
         return Ok(invocation.success(&format!("Success! Data written to: {path}")));
     };
+    let secret = super::login::complete_mfa(invocation, &session, secret)?;
     Ok(print_or_field(invocation, secret))
 }
 

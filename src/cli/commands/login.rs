@@ -90,6 +90,9 @@ fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
         }
         secret = unwrap_token(invocation, &mut session, &secret)?;
     }
+    if secret.mfa_requirement().is_some() {
+        return Ok(print_or_field(invocation, secret));
+    }
     if handling.store {
         store(invocation, &session)?;
     } else if !handling.token_only {
@@ -230,11 +233,73 @@ fn use_token(
         invocation.ui.error("Error authenticating: the response contains no token");
         return Err(2);
     };
+    let secret = complete_mfa(invocation, session, secret)?;
     let token = secret.auth().and_then(|auth| auth.get("client_token")).and_then(Value::as_str);
     if let Some(token) = token {
         session.replace_token(Token::new(token));
     }
     Ok(secret)
+}
+
+/// Asks for the MFA codes that a login needs, and returns the response with the token.
+///
+/// Other responses are returned as they are, and so is this one if nobody can be asked.
+pub fn complete_mfa(
+    invocation: &mut Invocation<'_, '_>,
+    session: &Session,
+    secret: Secret,
+) -> Result<Secret, i32> {
+    let Some(requirement) = secret.mfa_requirement() else { return Ok(secret) };
+    if !invocation.ui.is_interactive() || invocation.flags.bool("non-interactive") {
+        let text = "A login request was issued that is subject to MFA validation. Please make sure to validate the \
+                    login by sending another request to sys/mfa/validate endpoint.";
+        invocation.ui.warn(&format!("{}\n", wrap(text, 0)));
+        return Ok(secret);
+    }
+    invocation.ui.warn("Initiating Interactive MFA Validation...");
+    let request_id = &requirement["mfa_request_id"];
+    let mut codes = Map::new();
+    for constraint in requirement["mfa_constraints"].as_object().into_iter().flat_map(Map::values) {
+        let methods = constraint["any"].as_array().map(Vec::as_slice).unwrap_or_default();
+        for method in methods {
+            // One code of each constraint is enough. An empty answer selects the next method.
+            if methods.iter().any(|other| codes.contains_key(other["id"].as_str().unwrap_or_default())) {
+                break;
+            }
+            let code = ask_for_code(invocation, session, request_id, method)?;
+            if !code.trim().is_empty() {
+                codes.insert(output::format_go(&method["id"]), json!([code.trim()]));
+            }
+        }
+    }
+    let body = json!({ "mfa_request_id": request_id, "mfa_payload": codes });
+    let response = session.send("PUT", "sys/mfa/validate", Some(&body));
+    let response = response.map_err(|error| invocation.report_api_error("Error validating MFA", &error))?;
+    response.ok_or_else(|| invocation.fail("Error validating MFA: the response contains no token"))
+}
+
+/// Asks for the code of one MFA method. A user who can enrol gets a new secret first.
+fn ask_for_code(
+    invocation: &mut Invocation<'_, '_>,
+    session: &Session,
+    request_id: &Value,
+    method: &Value,
+) -> Result<Zeroizing<String>, i32> {
+    if method["self_enrollment_enabled"] == true {
+        let body = json!({ "mfa_request_id": request_id, "mfa_method_id": method["id"] });
+        let response = session.send("PUT", "identity/mfa/method/totp/self-enroll", Some(&body));
+        let response =
+            response.map_err(|error| invocation.report_api_error("Error enrolling in MFA", &error))?;
+        let url = output::format_go(&response.and_then(|secret| secret.field("url")).unwrap_or_default());
+        invocation
+            .ui
+            .warn(&format!("Add this account to your authenticator app, and enter its code:\n\n    {url}\n"));
+    }
+    let question = format!("Enter the passphrase for methodID {} of type {}: ", method["id"], method["type"]);
+    invocation.ui.ask_hidden(&question, false).map_err(|error| {
+        invocation.ui.error(&format!("Error reading the code: {error}. Use -mfa=METHOD:CODE instead."));
+        2
+    })
 }
 
 /// Returns the token argument: `token=...`, the token alone, or `-` to read it from stdin.

@@ -389,7 +389,7 @@ impl Core {
     fn mount_type(&self, path: &RequestPath, route: &Route, body: &ResponseBody) -> String {
         let is_login = route.is_engine_route()
             && matches!(body, ResponseBody::Logical(logical) if logical.auth.is_some());
-        if is_login || matches!(route.access, Access::Public | Access::OptionalToken) {
+        if is_login || matches!(route.access, Access::Public | Access::Login | Access::OptionalToken) {
             return String::new();
         }
         let table = self.cached_record(&self.mounts).ok().flatten();

@@ -13,7 +13,8 @@ use super::{Access, Action, Call, NodeCall, Route, engine_requests, local, reads
 use crate::{
     core::sys::{
         access::{
-            access_keys, allow_list, auditing, capabilities, cors, leases, policies, quotas, tokens, wrapping,
+            access_keys, allow_list, auditing, capabilities, cors, leases, mfa, policies, quotas, tokens,
+            wrapping,
         },
         catalog,
         cluster::{cluster_tls_keys, members, snapshot_auto, snapshots},
@@ -45,6 +46,7 @@ const MODULES: &[fn() -> Vec<Route>] = &[
     key_rotation::routes,
     leases::routes,
     members::routes,
+    mfa::routes,
     policies::routes,
     quotas::routes,
     rekey::routes,
@@ -245,7 +247,7 @@ mod tests {
 
     #[test]
     fn public_paths_are_listed_here() {
-        let public = all().filter(|route| route.access == Access::Public);
+        let public = all().filter(|route| matches!(route.access, Access::Public | Access::Login));
         let mut public: Vec<&str> = public.map(|route| route.path).collect();
         public.sort_unstable();
         public.dedup();
@@ -257,6 +259,7 @@ mod tests {
                 "sys/internal/ui/feature-flags",
                 "sys/leader",
                 "sys/livez",
+                "sys/mfa/validate",
                 "sys/readyz",
                 "sys/replication/status",
                 "sys/seal-backend-status",

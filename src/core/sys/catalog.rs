@@ -68,11 +68,10 @@ const ENTERPRISE: [&str; 13] = [
 ];
 
 /// Paths of Vault's free edition that are missing here, and the name of the feature.
-const MISSING_PATHS: [(&str, &str); 8] = [
+const MISSING_PATHS: [(&str, &str); 7] = [
     ("sys/config/ui", "the web interface"),
     ("sys/events", "event notification"),
     ("sys/internal/counters", "this counter"),
-    ("sys/mfa", "login MFA"),
     ("sys/monitor", "sys/monitor"),
     ("sys/plugins", "this endpoint for plugins"),
     ("sys/pprof", "sys/pprof"),

@@ -139,7 +139,7 @@ async fn only_public_routes_work_without_a_token() {
     let node = leader();
     for route in routes::all().chain(ENGINE_ROUTES.iter()) {
         for operation in route.operations {
-            if matches!(route.access, Access::Public | Access::OptionalToken) {
+            if matches!(route.access, Access::Public | Access::Login | Access::OptionalToken) {
                 continue;
             }
             for token in [None, Some("hvs.wrong"), Some("a\u{0}b"), Some("")] {

@@ -23,8 +23,7 @@ struct MergeFields {
     /// If two aliases are at the same mount: the id of the one that stays.
     conflicting_alias_ids_to_keep: Vec<String>,
     /// If both entities have a secret for an MFA method: keep that of to_entity_id.
-    #[serde(rename = "force")]
-    _force: bool,
+    force: bool,
 }
 
 fn merge(_: &EngineRequest<'_>, mut fields: MergeFields, view: &mut MountView) -> HandlerResult {
@@ -46,6 +45,7 @@ fn merge(_: &EngineRequest<'_>, mut fields: MergeFields, view: &mut MountView) -
         let from =
             store.entity(id)?.ok_or_else(|| ApiError::invalid("entity id to merge from is invalid"))?;
         store.move_memberships(&from, &mut to)?;
+        store.merge_mfa_secrets(id, &to.id, fields.force)?;
         store.delete_entity(id)?;
         for mut alias in from.aliases {
             alias.merged_from_ids.push(from.id.clone());

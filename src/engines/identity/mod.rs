@@ -5,6 +5,7 @@ mod entities;
 mod group_aliases;
 mod groups;
 mod merge;
+mod mfa;
 
 use std::{collections::BTreeMap, sync::LazyLock};
 
@@ -13,7 +14,7 @@ use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
 use crate::{
-    framework::{Description, Engine, EngineRequest, MountView, dispatch},
+    framework::{self, Description, Engine, EngineRequest, MountView, dispatch},
     identity::{FEATURE_LEVEL, Kind, MAX_ALIAS_BYTES, Store},
     logical::{ApiError, HandlerResult, ResponseBody, fields::Pairs, json, record::upgrade_needed, uuid},
     state::MountTable,
@@ -35,6 +36,7 @@ static DESCRIPTION: LazyLock<Description> = LazyLock::new(|| Description {
     feature_level: FEATURE_LEVEL,
     help: "Entities and groups. An entity is a person or workload, with an alias for each of its accounts.",
     routes: [
+        mfa::routes(),
         // Entities and groups.
         entities::routes(),
         aliases::routes(),
@@ -59,7 +61,8 @@ impl Engine for IdentityEngine {
     }
 
     fn collect_garbage(&self, view: &mut MountView) -> Result<bool, ApiError> {
-        view.identity().collect_garbage()
+        let mut store = view.identity();
+        Ok(framework::mfa::collect_garbage(&mut store)? || store.collect_garbage()?)
     }
 }
 

@@ -168,7 +168,8 @@ impl Core {
         // If the table cannot be read, the request fails later with the reason.
         let table = self.cached_record(&self.audit_table).ok().flatten();
         let Some(table) = table.filter(|table| !table.devices.is_empty()) else { return };
-        for (name, _) in table.recorded_headers() {
+        // One-time codes are never recorded.
+        for (name, _) in table.recorded_headers().filter(|(name, _)| *name != "x-vault-mfa") {
             if let Some(value) = headers.get(name) {
                 request
                     .headers

@@ -6,6 +6,7 @@ pub mod auditing;
 pub mod capabilities;
 pub mod cors;
 pub mod leases;
+pub mod mfa;
 pub mod policies;
 pub mod quotas;
 pub mod tokens;
