@@ -175,6 +175,8 @@ fn canonical_query(query: &str) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
+    use keystead_fuzz::{Bounds, check};
+
     use super::*;
     use crate::{secret::SecretString, token::access_key::is_signed_with};
 
@@ -251,5 +253,23 @@ mod tests {
             assert_eq!(read(&head, b"", "transit/", SIGNED_AT_S).err(), Some(error), "{part} {replacement}");
         }
         assert_eq!(read(&head(LIST, SIGNED), b"x", "transit/", SIGNED_AT_S).err(), Some(WRONG_BODY));
+    }
+
+    #[test]
+    fn fuzz_aws_signatures() {
+        let bounds = Bounds { base_bytes: 64 << 10, bytes_per_byte: 256 };
+        check!(vec![format!("{LIST}\n{SIGNED}").into_bytes()], bounds, |input: &[u8]| {
+            let Ok(text) = std::str::from_utf8(input) else { return };
+            let Some((uri, authorization)) = text.split_once('\n') else { return };
+            if uri.parse::<http::Uri>().is_err() || authorization.parse::<http::HeaderValue>().is_err() {
+                return;
+            }
+            let head = head(uri, authorization);
+            if read(&head, b"", "transit/", SIGNED_AT_S).is_ok() && verifies(&head, "secretsecret") {
+                // The signature fits no other request.
+                assert_eq!(head.uri.path(), "/minio/kms/v1/key/list");
+                assert_eq!(canonical_query(head.uri.query().unwrap()).unwrap(), "pattern=%2A");
+            }
+        });
     }
 }

@@ -174,3 +174,27 @@ impl SignedToken {
         Refusal::new("signature", message).with_detail(format!("alg {}, kid {key_id:?}", self.algorithm))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use keystead_fuzz::{Bounds, check};
+
+    use super::*;
+
+    const PUBLIC_KEY: &str = "6_5dLN_3afjwfNoQaBF0m6umiGvZiOXKmLBetFIV3Gc";
+    const TOKEN: &str = "eyJhbGciOiJFZERTQSJ9.eyJzdWIiOiJhIn0.\
+        43n45I4Hd3rK0BE5U1Btoy-Icpq29ZZrtzVHk3D66-NoeVM0ha-cJQtXpiOaW0P37QrR-R68nBlj01rxAhoIBQ";
+
+    #[test]
+    fn fuzz_jwts() {
+        let bounds = Bounds { base_bytes: 64 << 10, bytes_per_byte: 256 };
+        check!(vec![TOKEN.as_bytes().to_vec()], bounds, |input: &[u8]| {
+            let Ok(text) = std::str::from_utf8(input) else { return };
+            let jwk = serde_json::json!({ "kty": "OKP", "crv": "Ed25519", "x": PUBLIC_KEY });
+            let keys = [Key::from_jwk(&jwk).unwrap()];
+            let claims = SignedToken::parse(text, &[]).ok().and_then(|token| token.verify(&keys));
+            // Only the token that was signed is accepted, and it has one spelling.
+            assert_eq!(claims.is_some(), text.trim() == TOKEN);
+        });
+    }
+}
