@@ -12,6 +12,7 @@ use crate::{
 };
 
 const TOKEN_TYPE: Flag = Flag::new("token-type", Kind::Text, "Type of the tokens that the method issues.");
+const VERSION: Flag = Flag::new("version", Kind::Int, "Short for -options=version=N.");
 
 /// Definitions of `auth` and its subcommands.
 pub const COMMANDS: &[Command] = &[
@@ -47,6 +48,9 @@ pub const COMMANDS: &[Command] = &[
             options::LISTING_VISIBILITY,
             options::PASSTHROUGH_REQUEST_HEADERS,
             options::ALLOWED_RESPONSE_HEADERS,
+            options::IDENTITY_TOKEN_KEY,
+            options::TRIM_SLASHES,
+            VERSION,
             TOKEN_TYPE,
         ],
         run: Some(enable),
@@ -91,6 +95,9 @@ pub const COMMANDS: &[Command] = &[
             options::PASSTHROUGH_REQUEST_HEADERS,
             options::ALLOWED_RESPONSE_HEADERS,
             options::PLUGIN_VERSION,
+            options::IDENTITY_TOKEN_KEY,
+            options::TRIM_SLASHES,
+            VERSION,
             TOKEN_TYPE,
             Flag::new("user-lockout-threshold", Kind::Int, "Failed logins after which a user is locked out."),
             Flag::new("user-lockout-duration", Kind::Duration, "Duration of the lockout."),

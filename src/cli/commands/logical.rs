@@ -73,6 +73,7 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "Deletes data",
         arguments: "[options] PATH [K=V...]",
         about: "Deletes the data at a path. Key-value pairs become query parameters.",
+        flags: &[FIELD],
         takes_pairs: true,
         run: Some(delete),
         ..Command::DEFAULT
@@ -271,5 +272,13 @@ fn delete(invocation: &mut Invocation<'_, '_>) -> Outcome {
     let response = session.delete(&path, &query);
     let response =
         response.map_err(|error| invocation.report_api_error(&format!("Error deleting {path}"), &error))?;
-    Ok(invocation.print_or_success(response, &format!("Success! Data deleted (if it existed) at: {path}")))
+    Ok(print_deleted(invocation, response, &path))
+}
+
+/// Prints the response to a deletion, or a message if it is empty. Returns the exit code.
+pub fn print_deleted(invocation: &mut Invocation<'_, '_>, response: Option<Secret>, path: &str) -> i32 {
+    match response {
+        Some(secret) => print_or_field(invocation, secret),
+        None => invocation.success(&format!("Success! Data deleted (if it existed) at: {path}")),
+    }
 }

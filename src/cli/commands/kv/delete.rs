@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use super::mount::SecretLocation;
+use super::{super::logical::print_deleted, mount::SecretLocation};
 use crate::cli::{Invocation, Outcome};
 
 pub fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
@@ -18,5 +18,5 @@ pub fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
     };
     let response =
         response.map_err(|error| invocation.report_api_error(&format!("Error deleting {path}"), &error))?;
-    Ok(invocation.print_or_success(response, &format!("Success! Data deleted (if it existed) at: {path}")))
+    Ok(print_deleted(invocation, response, &path))
 }

@@ -126,7 +126,7 @@ pub const COMMANDS: &[Command] = &[
         arguments: "[options] KEY",
         about: "Deletes the newest version of a secret, or the given versions. In KV version 2, \"kv \
                 undelete\" restores them.",
-        flags: &[MOUNT, VERSIONS],
+        flags: &[FIELD, MOUNT, VERSIONS],
         run: Some(delete::run),
         ..Command::DEFAULT
     },

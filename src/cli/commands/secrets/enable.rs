@@ -28,6 +28,7 @@ pub const FLAGS: &[Flag] = &[
     options::ALLOWED_MANAGED_KEYS,
     options::DELEGATED_AUTH_ACCESSORS,
     options::IDENTITY_TOKEN_KEY,
+    options::TRIM_SLASHES,
 ];
 
 pub fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {

@@ -49,6 +49,11 @@ pub const PLUGIN_NAME: Flag =
 pub const PLUGIN_VERSION: Flag = Flag::new("plugin-version", Kind::Text, "Version of the plugin.");
 pub const IDENTITY_TOKEN_KEY: Flag =
     Flag::new("identity-token-key", Kind::Text, "Key that signs the plugin's identity tokens.");
+pub const TRIM_SLASHES: Flag = Flag::new(
+    "trim-request-trailing-slashes",
+    Kind::Bool,
+    "Ignore a slash at the end of the path of a write.",
+);
 
 /// The type of a new mount: the argument, or `-plugin-name` if that is `plugin`.
 pub fn mount_type(flags: &ParsedFlags, argument: &str) -> String {
@@ -98,6 +103,9 @@ pub fn add_given(flags: &ParsedFlags, config: &mut Map<String, Value>) {
         if let Some(text) = flags.text(flag.name) {
             config.insert(field.to_owned(), text.into());
         }
+    }
+    if flags.has(TRIM_SLASHES.name) {
+        config.insert("trim_request_trailing_slashes".to_owned(), flags.bool(TRIM_SLASHES.name).into());
     }
 }
 
