@@ -191,6 +191,14 @@ impl<'a> MountView<'a> {
         self.txn.keep_writes();
     }
 
+    /// Commits the writes so far, and runs the request again. Returns the error that ends this run.
+    ///
+    /// It is for an intent that must be stored before [slow work](Self::prepare) changes another
+    /// server. Only for `writes` handlers. The request uses a token with a use limit twice.
+    pub fn commit_and_run_again(&mut self) -> ApiError {
+        self.txn.commit_and_run_again()
+    }
+
     /// Counts or logs a change once it is committed. A handler itself may run several times.
     ///
     /// `report` is not called if the leader fails before it knows the outcome.

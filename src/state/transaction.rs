@@ -146,6 +146,8 @@ pub struct Transaction {
     preparation: Option<Preparation>,
     /// The result of that work.
     prepared: Option<Arc<Prepared>>,
+    /// Whether the request runs again after the commit.
+    is_first_step: bool,
 }
 
 impl Transaction {
@@ -182,6 +184,7 @@ impl Transaction {
             listings: Listings::All,
             preparation: None,
             prepared: None,
+            is_first_step: false,
         }
     }
 
@@ -245,6 +248,18 @@ impl Transaction {
     /// Removes and returns the slow work that must be done before the request runs again.
     pub fn take_preparation(&mut self) -> Option<Preparation> {
         self.preparation.take()
+    }
+
+    /// Asks the caller to commit the writes and run the request again. Returns the error with which
+    /// this run must end.
+    pub fn commit_and_run_again(&mut self) -> ApiError {
+        self.is_first_step = true;
+        ApiError::Busy("the server cannot run this request in steps now; try again".to_owned())
+    }
+
+    /// Whether [`commit_and_run_again`](Self::commit_and_run_again) was called.
+    pub fn is_first_step(&self) -> bool {
+        self.is_first_step
     }
 
     /// Sets the permit for folders with many names. With `None`, listing such a folder fails.

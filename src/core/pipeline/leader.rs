@@ -15,7 +15,8 @@ use super::{
 };
 use crate::{
     core::Core,
-    logical::{ApiError, HandlerResult, Operation, Request, Response},
+    logical::{ApiError, HandlerResult, Operation, Request, Response, ResponseBody},
+    secret::random_array,
     state::{ListingPermit, Transaction, blocking_if, open_response},
     token::Unsealed,
 };
@@ -148,7 +149,7 @@ async fn run_transaction(
             }
             continue;
         }
-        if result.is_err() {
+        if result.is_err() && !txn.is_first_step() {
             txn.discard_writes();
         }
         // A request that changes nothing, such as a refused one, needs locks only after a conflict.
@@ -158,6 +159,10 @@ async fn run_transaction(
         if must_wait {
             drop((txn, result));
             metrics::counter!("keystead_core_lock_waits_total").increment(1);
+        } else if txn.is_first_step() {
+            if let Some(outcome) = Box::pin(commit_first_step(call, txn, replica)).await? {
+                return Ok(outcome);
+            }
         } else if let Some(outcome) = commit(call, txn, result, replica).await? {
             return Ok(outcome);
         } else {
@@ -182,6 +187,25 @@ async fn run_transaction(
 /// state.
 fn needs_log_entry(call: &UncheckedCall<'_>, txn: &Transaction) -> bool {
     txn.write_count() > 0 || (call.request.retry && call.route.writes(call.request.operation))
+}
+
+/// Commits the writes of a request that then runs again. Returns an outcome only if it cannot.
+async fn commit_first_step(
+    call: &UncheckedCall<'_>,
+    txn: Transaction,
+    replica: &dyn Consensus,
+) -> Result<Option<LeaderOutcome>, ApiError> {
+    check_disk_space(call.request.operation, &txn, replica)?;
+    // The id of the request belongs to the log entry with its response.
+    let mut id = call.request.id;
+    id.0 = random_array();
+    let response = Response { id, result: Ok(ResponseBody::NoContent) };
+    let entry = txn.into_entry(id, &response)?;
+    match replica.propose(entry).await {
+        // After a conflict, the next run repeats the step.
+        Ok(_) => Ok(None),
+        failed => leader_outcome(failed, response, call.unsealed),
+    }
 }
 
 /// Commits the transaction of a request. `None` if a record that it read has changed.
