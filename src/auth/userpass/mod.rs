@@ -1,5 +1,6 @@
 //! The auth method userpass: people log in with a username and a password.
 
+mod bcrypt_users;
 mod password;
 
 #[cfg(test)]
@@ -67,7 +68,8 @@ struct LoginFields {
 struct PasswordFields {
     /// New password of the user.
     password: Option<SecretString>,
-    /// Instead of the password: its Argon2id hash in the PHC string format, with m=19456,t=2,p=1.
+    /// Instead of the password: its bcrypt hash with a cost of 5 to 12, or its Argon2id hash in the
+    /// PHC string format, with m=19456,t=2,p=1.
     password_hash: Option<SecretString>,
 }
 
@@ -118,7 +120,7 @@ impl AuthMethod for Userpass {
 
 #[derive(Clone, Encode, Decode)]
 struct User {
-    /// Hash of the password, in the PHC string format.
+    /// Hash of the password: Argon2id in the PHC string format, or bcrypt.
     hash: SecretString,
     token: TokenParams,
 }
@@ -145,6 +147,17 @@ fn exists(request: &EngineRequest<'_>, view: &mut MountView) -> Result<bool, Api
     Ok(view.get::<User>(&["user", request.param("username")])?.is_some())
 }
 
+/// Writes or deletes a user, and keeps the count of bcrypt hashes.
+fn store_user(name: &str, user: Option<&User>, view: &mut MountView) -> Result<(), ApiError> {
+    let cost = |user: Option<&User>| user.and_then(|user| password::bcrypt_cost(user.hash.expose()));
+    let old = view.get::<User>(&["user", name])?;
+    bcrypt_users::change(cost(old.as_ref()), cost(user), view)?;
+    match user {
+        Some(user) => view.put(&["user", name], user),
+        None => view.delete(&["user", name]),
+    }
+}
+
 /// Prepares a login: checks the password. An unknown user takes as long.
 fn check_password(
     request: &EngineRequest<'_>,
@@ -154,14 +167,15 @@ fn check_password(
     let user = view.get::<User>(&["user", username(request)?])?;
     let password = fields.password.filter(|password| !password.is_empty());
     let password = password.ok_or_else(|| ApiError::invalid("missing password"))?;
+    let highest_cost = bcrypt_users::highest_cost(view)?;
     Ok(Preparation::on_cpu(CpuQueue::Passwords, &request.original.client_address, move || {
-        password::matches(password.expose(), user.as_ref().map(|user| user.hash.expose()))
+        password::check(password.expose(), user.as_ref().map(|user| user.hash.expose()), highest_cost)
     }))
 }
 
 fn login(request: &EngineRequest<'_>, _: LoginFields, view: &mut MountView) -> HandlerResult {
     let name = username(request)?;
-    let password_matches: bool = view.prepared()?;
+    let password::Checked { matches: password_matches, new_hash } = view.prepared()?;
     let user = view.get::<User>(&["user", name])?;
     let failed_logins = FailedLogins::load(name, user.is_some(), request.lockout, view)?;
     // An unknown user, a user who is locked out and a wrong password get the same response after
@@ -177,6 +191,9 @@ fn login(request: &EngineRequest<'_>, _: LoginFields, view: &mut MountView) -> H
         return Err(ApiError::invalid("invalid username or password"));
     };
     failed_logins.reset(view)?;
+    if let Some(hash) = new_hash {
+        store_user(name, Some(&User { hash, token: user.token.clone() }), view)?;
+    }
     let mut token = user.token.token_request(name, request);
     token.meta.insert("username".to_owned(), name.to_owned());
     token.display_name = name.to_owned();
@@ -201,9 +218,11 @@ fn hash_password(
                 move || password::hash(password.expose()).map(Some),
             ));
         }
-        (None, Some(hash)) if !password::is_hash(hash.expose()) => {
+        (None, Some(hash))
+            if !password::is_hash(hash.expose()) && password::bcrypt_cost(hash.expose()).is_none() =>
+        {
             return Err(ApiError::invalid(
-                "password_hash must be an Argon2id hash in the PHC string format, with m=19456,t=2,p=1",
+                "password_hash must be a bcrypt hash with a cost of 5 to 12, or an Argon2id hash in the PHC string format, with m=19456,t=2,p=1",
             ));
         }
         (None, hash) => hash,
@@ -236,14 +255,14 @@ fn write_user(
         (None, None) => return Err(ApiError::invalid("missing password")),
     };
     user.token.change(fields)?;
-    view.put(&["user", name], &user)?;
+    store_user(name, Some(&user), view)?;
     Ok(ResponseBody::NoContent)
 }
 
 fn delete_user(request: &EngineRequest<'_>, _: NoFields, view: &mut MountView) -> HandlerResult {
     let name = username(request)?;
     if view.get::<User>(&["user", name])?.is_some() {
-        view.delete(&["user", name])?;
+        store_user(name, None, view)?;
         lockout::unlock(name, view)?;
     }
     Ok(ResponseBody::NoContent)
@@ -258,7 +277,7 @@ fn write_password(request: &EngineRequest<'_>, _: PasswordFields, view: &mut Mou
     let hash: Option<SecretString> = view.prepared()?;
     let mut user = existing_user(request, view)?;
     user.hash = hash.ok_or_else(|| ApiError::invalid("missing password"))?;
-    view.put(&["user", username(request)?], &user)?;
+    store_user(username(request)?, Some(&user), view)?;
     Ok(ResponseBody::NoContent)
 }
 
@@ -266,6 +285,6 @@ fn write_policies(request: &EngineRequest<'_>, fields: PolicyFields, view: &mut 
     let mut user = existing_user(request, view)?;
     let PolicyFields { token_policies, policies } = fields;
     user.token.change(TokenFields { token_policies, policies, ..TokenFields::default() })?;
-    view.put(&["user", username(request)?], &user)?;
+    store_user(username(request)?, Some(&user), view)?;
     Ok(ResponseBody::NoContent)
 }

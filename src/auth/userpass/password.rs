@@ -1,4 +1,6 @@
 //! Password hashes: Argon2id (RFC 9106) in the PHC string format.
+//!
+//! A user from Vault can have a bcrypt hash until the first login.
 
 use argon2::{
     Algorithm, Argon2, Params, PasswordHash, PasswordHasher, PasswordVerifier, Version,
@@ -18,6 +20,8 @@ const PASSES: u32 = 2;
 const LANES: u32 = 1;
 /// Longest password.
 const MAX_PASSWORD_BYTES: usize = 1_024;
+/// The costs of bcrypt hashes that are accepted, as in Vault. Cost 12 takes about 0.25 seconds.
+const BCRYPT_COSTS: std::ops::RangeInclusive<u32> = 5..=12;
 
 fn argon2() -> Argon2<'static> {
     let params = Params::new(MEMORY_KIB, PASSES, LANES, None).expect("the parameters are valid");
@@ -67,4 +71,40 @@ pub fn matches(password: &str, hash: Option<&str>) -> Result<bool, ApiError> {
     let parsed =
         PasswordHash::new(hash).map_err(|error| ApiError::internal("reading a password's hash", &error))?;
     Ok(argon2().verify_password(password.as_bytes(), &parsed).is_ok() && !password.is_empty())
+}
+
+/// Returns the cost of a bcrypt hash. `None` for other texts, and for a cost outside of 5 to 12.
+pub fn bcrypt_cost(text: &str) -> Option<u32> {
+    let cost = text.parse::<bcrypt::HashParts>().ok()?.get_cost();
+    // `2x` marks hashes of a faulty implementation.
+    (BCRYPT_COSTS.contains(&cost) && !text.starts_with("$2x")).then_some(cost)
+}
+
+/// The result of the check of a password.
+#[derive(Clone)]
+pub struct Checked {
+    /// Whether the password is right.
+    pub matches: bool,
+    /// For a bcrypt hash: the Argon2id hash of the password, which replaces it.
+    pub new_hash: Option<SecretString>,
+}
+
+/// Checks a password against the hash of a user, if there is one.
+///
+/// The work is always that of one Argon2id hash, and of one bcrypt hash with `highest_cost`.
+///
+/// # Errors
+/// [`ApiError::Internal`] if the hash cannot be read.
+pub fn check(password: &str, stored: Option<&str>, highest_cost: Option<u32>) -> Result<Checked, ApiError> {
+    let password = if password.len() > MAX_PASSWORD_BYTES { "" } else { password };
+    let spend = |cost| drop(std::hint::black_box(bcrypt::hash_with_salt(password, cost, [0; 16])));
+    let Some((stored, cost)) = stored.zip(stored.and_then(bcrypt_cost)) else {
+        highest_cost.into_iter().for_each(spend);
+        return Ok(Checked { matches: matches(password, stored)?, new_hash: None });
+    };
+    let is_right = bcrypt::verify(password, stored)
+        .map_err(|_| ApiError::internal("reading a password's hash", &"it is no bcrypt hash"))?;
+    // Each cost takes twice as long as the one before, so these add up to the highest.
+    (cost..highest_cost.unwrap_or(cost)).for_each(spend);
+    Ok(Checked { matches: is_right && !password.is_empty(), new_hash: Some(hash(password)?) })
 }
