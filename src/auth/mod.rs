@@ -7,4 +7,5 @@ pub mod approle;
 pub mod cert;
 pub mod jwt;
 pub mod kubernetes;
+pub mod ldap;
 pub mod userpass;

@@ -36,6 +36,8 @@ impl Default for LockoutConfig {
 pub struct UserLockouts {
     /// The settings of AppRole.
     pub approle: LockoutConfig,
+    /// The settings of LDAP.
+    pub ldap: LockoutConfig,
     /// The settings of userpass.
     pub userpass: LockoutConfig,
 }
@@ -46,6 +48,7 @@ impl UserLockouts {
     pub fn of(&self, method: &str) -> LockoutConfig {
         match method {
             "approle" => self.approle,
+            "ldap" => self.ldap,
             "userpass" => self.userpass,
             _ => LockoutConfig::default(),
         }
@@ -62,11 +65,10 @@ pub(super) fn read(
     let mut lockouts = UserLockouts::default();
     for block in blocks {
         let configs = match block.label.to_ascii_lowercase().as_str() {
-            "all" => vec![&mut lockouts.approle, &mut lockouts.userpass],
+            "all" => vec![&mut lockouts.approle, &mut lockouts.ldap, &mut lockouts.userpass],
             "approle" => vec![&mut lockouts.approle],
             "userpass" => vec![&mut lockouts.userpass],
-            // This method cannot be enabled, so it has no logins to count.
-            "ldap" => Vec::new(),
+            "ldap" => vec![&mut lockouts.ldap],
             _ => {
                 let text = "the type of user_lockout must be \"all\", \"approle\", \"ldap\" or \"userpass\"";
                 return Err(block.location.error(text));

@@ -27,6 +27,7 @@ pub const AUTH_METHODS: &[&dyn AuthMethod] = &[
     &auth::approle::AppRole,
     &auth::cert::Cert,
     &auth::jwt::JWT,
+    &auth::ldap::Ldap,
     &auth::jwt::OIDC,
     &auth::kubernetes::Kubernetes,
     &auth::userpass::Userpass,
@@ -39,7 +40,7 @@ const BUILT_IN: [&str; 4] = ["cubbyhole", "identity", "system", "token"];
 const MISSING_ENGINES: &str = "ad alicloud aws azure consul database gcp gcpkms keymgmt kmip kubernetes ldap mongodbatlas nomad openldap pki rabbitmq ssh terraform totp transform";
 
 /// Vault's other auth methods. An error message names them.
-const MISSING_METHODS: &str = "alicloud aws azure cf gcp github kerberos ldap oci okta pcf radius saml";
+const MISSING_METHODS: &str = "alicloud aws azure cf gcp github kerberos oci okta pcf radius saml";
 
 /// Returns the engine or auth method that serves a mount.
 ///
@@ -194,6 +195,7 @@ mod tests {
                 ("jwt", "oidc/auth_url", Access::Public),
                 ("jwt", "oidc/callback", login),
                 ("jwt", "oidc/poll", login),
+                ("ldap", "login/{username}", login),
                 ("oidc", "login", login),
                 ("oidc", "oidc/auth_url", Access::Public),
                 ("oidc", "oidc/callback", login),

@@ -167,6 +167,11 @@ impl FailedLogins {
         view.put(&["lockout", &self.record], &failures)
     }
 
+    /// Returns the time at which a login that fails at `now_ms` no longer matters.
+    pub fn obsolete_ms(&self, now_ms: u64) -> u64 {
+        now_ms.saturating_add(self.config.duration_s.max(self.config.reset_s).saturating_mul(1_000))
+    }
+
     /// Deletes the count of failed logins, which ends a lockout.
     pub fn reset(&self, view: &mut MountView) -> Result<(), ApiError> {
         match self.failures {

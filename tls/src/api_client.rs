@@ -54,9 +54,22 @@ impl ClientTls {
     /// # Errors
     /// [`Error::ReadFile`], [`Error::Invalid`] or [`Error::KeyMismatch`], each naming the file.
     pub fn build(&self) -> Result<Arc<ClientConfig>> {
+        let mut config = self.build_without_alpn(rustls::DEFAULT_VERSIONS)?;
+        config.alpn_protocols = vec![b"http/1.1".to_vec()];
+        Ok(Arc::new(config))
+    }
+
+    /// Builds the configuration for another protocol than HTTP, with these versions of TLS.
+    ///
+    /// # Errors
+    /// As for [`build`](Self::build).
+    pub fn build_without_alpn(
+        &self,
+        versions: &[&'static rustls::SupportedProtocolVersion],
+    ) -> Result<ClientConfig> {
         let provider = provider();
-        let versions = ClientConfig::builder_with_provider(Arc::clone(&provider))
-            .with_safe_default_protocol_versions()?;
+        let versions =
+            ClientConfig::builder_with_provider(Arc::clone(&provider)).with_protocol_versions(versions)?;
         let verifier: Arc<dyn ServerCertVerifier> = if self.skip_verify {
             Arc::new(AnyServerVerifier { provider: Arc::clone(&provider) })
         } else {
@@ -65,12 +78,10 @@ impl ClientTls {
             Arc::new(TrustedServerVerifier { anchors, name, provider: Arc::clone(&provider) })
         };
         let builder = versions.dangerous().with_custom_certificate_verifier(verifier);
-        let mut config = match self.client_certificate()? {
+        Ok(match self.client_certificate()? {
             Some(certified) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(certified))),
             None => builder.with_no_client_auth(),
-        };
-        config.alpn_protocols = vec![b"http/1.1".to_vec()];
-        Ok(Arc::new(config))
+        })
     }
 
     /// Returns the name to verify in the certificate of the server at `host`.

@@ -127,6 +127,11 @@ pub fn help(method: &str) -> Option<&'static str> {
             "Usage: login -method=userpass username=NAME [password=PASSWORD]\n\n  Logs in with a user name and password. \
              Without a password, the command asks for it."
         }
+        "ldap" => {
+            "Usage: login -method=ldap username=NAME [password=PASSWORD]\n\n  Logs in with the user name and password of an \
+             LDAP directory. Without a password, the command uses VAULT_LDAP_PASSWORD, or asks for it. The default \
+             user name is LOGNAME or USER."
+        }
         "approle" => {
             "Usage: login -method=approle role_id=ID [secret_id=ID]\n\n  Logs in with a role ID and a secret ID."
         }
@@ -155,13 +160,19 @@ fn log_in(invocation: &mut Invocation<'_, '_>, method: &str, path: &str) -> Resu
     let pairs = pairs.map_err(|why| invocation.fail(&format!("Error parsing configuration: {why}")))?;
     let given = |name: &str| pairs.iter().find(|(key, _)| key == name).map(|(_, value)| value.clone());
     let (path, mut body) = match method {
-        "userpass" => {
+        "userpass" | "ldap" => {
+            let variable = |name: &str| {
+                let value = invocation.environment.variable(name).filter(|_| method == "ldap");
+                value.map(|value| Zeroizing::new(value.to_owned())).filter(|value| !value.is_empty())
+            };
             let name = given("username").filter(|name| !name.is_empty());
+            let name = name.or_else(|| variable("LOGNAME")).or_else(|| variable("USER"));
+            let password = given("password").or_else(|| variable("VAULT_LDAP_PASSWORD"));
             let Some(name) = name else {
                 invocation.ui.error("Error authenticating: 'username' must be specified");
                 return Err(2);
             };
-            let password = match given("password") {
+            let password = match password {
                 Some(password) => password,
                 None => ask_for(invocation, "Password")?,
             };

@@ -530,7 +530,7 @@ async fn batch_tokens_of_a_mount_keep_the_limits_of_the_role() {
 #[tokio::test]
 async fn lockout_of_the_configuration_file_applies() {
     let config = LockoutConfig { threshold: 2, ..LockoutConfig::default() };
-    let user_lockouts = UserLockouts { approle: config, userpass: config };
+    let user_lockouts = UserLockouts { approle: config, ldap: config, userpass: config };
     for (object, method, name) in [(Object::User, "userpass", "r"), (Object::AppRole, "approle", "ID")] {
         let (node, _) = cluster_with(&Settings { user_lockouts, ..Settings::default() });
         let vault = Vault::new(node, object, json!({})).await;

@@ -1,0 +1,124 @@
+//! Filters with variables, and the spellings of names.
+
+use bytes::BytesMut;
+use ldap3::asn1::{ASNTag, write::encode_into};
+
+const MAX_FILTER_BYTES: usize = 8_192;
+/// The parser of filters recurses, so their depth is limited.
+const MAX_FILTER_DEPTH: usize = 12;
+
+/// Converts a username to the form in which all its usual spellings are equal.
+///
+/// As a directory does (RFC 4518), it ignores case, repeated spaces and the width of letters.
+pub fn fold(name: &str) -> String {
+    let narrow = |c: char| match c {
+        '\u{ff21}'..='\u{ff3a}' | '\u{ff41}'..='\u{ff5a}' | '\u{ff10}'..='\u{ff19}' => {
+            char::from_u32(u32::from(c) - 0xfee0).unwrap_or(c)
+        }
+        _ => c,
+    };
+    name.split_whitespace()
+        .collect::<Vec<_>>()
+        .join(" ")
+        .chars()
+        .map(narrow)
+        .collect::<String>()
+        .to_lowercase()
+}
+
+/// Replaces the variables of a template, such as `{{.Username}}`, with their escaped values.
+///
+/// The result is in parentheses. The error names an action that is no such variable.
+pub fn render(template: &str, variables: &[(&str, &str)]) -> Result<String, String> {
+    let mut parts = template.trim().split("{{");
+    let mut filter = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        let (action, text) = part.split_once("}}").ok_or("it has {{ without }}")?;
+        let name = action.trim().strip_prefix('.');
+        let Some((_, value)) = variables.iter().find(|(known, _)| Some(*known) == name) else {
+            let known: Vec<_> = variables.iter().map(|(name, _)| ["{{.", *name, "}}"].concat()).collect();
+            return Err(format!("{{{{{action}}}}} is not supported; use only {}", known.join(" and ")));
+        };
+        filter.push_str(&ldap3::ldap_escape(*value));
+        filter.push_str(text);
+    }
+    Ok(if filter.starts_with('(') { filter } else { format!("({filter})") })
+}
+
+/// Encodes the text of a filter (RFC 4515) for a search.
+pub fn encode_filter(filter: &str) -> Result<Vec<u8>, String> {
+    let mut depth = 0_usize;
+    let is_too_deep = filter.bytes().any(|byte| {
+        depth = (depth + usize::from(byte == b'(')).saturating_sub(usize::from(byte == b')'));
+        depth > MAX_FILTER_DEPTH
+    });
+    if is_too_deep || filter.len() > MAX_FILTER_BYTES {
+        return Err("the filter is too long, or nested too deeply".to_owned());
+    }
+    let parsed = ldap3::parse_filter(filter).map_err(|()| "it is not a filter of RFC 4515")?;
+    let mut bytes = BytesMut::new();
+    encode_into(&mut bytes, parsed.into_structure()).map_err(|error| error.to_string())?;
+    Ok(bytes.to_vec())
+}
+
+/// A place where a filter compares the username, such as `(mail={{.Username}}@example.org)`.
+pub struct NameAttribute {
+    pub attribute: String,
+    prefix: String,
+    suffix: String,
+}
+
+impl NameAttribute {
+    /// Stands for the username in the argument of [`all_in`](Self::all_in).
+    pub const MARK: &str = "\u{1}";
+
+    /// Finds all such places in a filter.
+    pub fn all_in(filter: &str) -> Vec<Self> {
+        let parse = |item: &str| {
+            let (attribute, value) = item.split_once('=')?;
+            let (prefix, suffix) = value.split_once(Self::MARK)?;
+            let attribute = attribute.split([':', '~']).next()?.to_owned();
+            Some(Self { attribute, prefix: prefix.to_owned(), suffix: suffix.to_owned() })
+        };
+        filter.split(['(', ')']).filter_map(parse).collect()
+    }
+
+    /// Returns the username in a value of the attribute.
+    pub fn username<'a>(&self, value: &'a str) -> Option<&'a str> {
+        let (prefix, rest) = value.split_at_checked(self.prefix.len())?;
+        let (name, suffix) = rest.split_at_checked(rest.len().checked_sub(self.suffix.len())?)?;
+        let fits = prefix.eq_ignore_ascii_case(&self.prefix) && suffix.eq_ignore_ascii_case(&self.suffix);
+        (fits && !name.is_empty()).then_some(name)
+    }
+}
+
+/// Returns the first CN of a distinguished name (RFC 4514). Any other text is its own name.
+///
+/// With `upper_case_only`, the attribute must be spelled `CN`.
+pub fn common_name(dn: &str, upper_case_only: bool) -> String {
+    let is_cn = |name: &str| name == "CN" || (!upper_case_only && name.eq_ignore_ascii_case("cn"));
+    let found = split_dn(dn).and_then(|parts| parts.into_iter().find(|(name, _)| is_cn(name)));
+    found.map_or_else(|| dn.to_owned(), |(_, value)| value)
+}
+
+/// Returns the attributes of a distinguished name, with their unescaped values.
+fn split_dn(dn: &str) -> Option<Vec<(&str, String)>> {
+    let (mut rest, mut parts) = (dn, Vec::new());
+    while !rest.is_empty() {
+        let (name, text) = rest.split_once('=')?;
+        let (mut bytes, mut value) = (text.as_bytes(), Vec::new());
+        loop {
+            let (byte, used) = match *bytes {
+                [] | [b',' | b'+', ..] => break,
+                [b'\\', high, low, ..] if high.is_ascii_hexdigit() => (hex::decode([high, low]).ok()?[0], 3),
+                [b'\\', byte, ..] => (byte, 2),
+                [byte, ..] => (byte, 1),
+            };
+            value.push(byte);
+            bytes = &bytes[used..];
+        }
+        parts.push((name.trim(), String::from_utf8(value).ok()?));
+        rest = text.get(text.len() - bytes.len() + 1..).unwrap_or_default();
+    }
+    Some(parts)
+}
