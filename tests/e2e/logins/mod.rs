@@ -3,3 +3,5 @@
 mod identity;
 mod jwt;
 mod kubernetes;
+mod ldap;
+mod userpass;
