@@ -27,9 +27,9 @@ pub const AUTH_METHODS: &[&dyn AuthMethod] = &[
     &auth::approle::AppRole,
     &auth::cert::Cert,
     &auth::jwt::JWT,
-    &auth::ldap::Ldap,
     &auth::jwt::OIDC,
     &auth::kubernetes::Kubernetes,
+    &auth::ldap::Ldap,
     &auth::userpass::Userpass,
 ];
 
@@ -195,11 +195,12 @@ mod tests {
                 ("jwt", "oidc/auth_url", Access::Public),
                 ("jwt", "oidc/callback", login),
                 ("jwt", "oidc/poll", login),
-                ("ldap", "login/{username}", login),
                 ("oidc", "login", login),
                 ("oidc", "oidc/auth_url", Access::Public),
                 ("oidc", "oidc/callback", login),
                 ("oidc", "oidc/poll", login),
+                ("kubernetes", "login", login),
+                ("ldap", "login/{username}", login),
                 ("userpass", "login/{username}", login)
             ]
         );
