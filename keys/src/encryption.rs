@@ -227,7 +227,7 @@ fn open_envelope(
 fn envelope_key(key: &Key, version: &Version, header: &EnvelopeHeader) -> Result<(KeyType, Secret), Error> {
     if key.is_derived() || !key.key_type.supports_associated_data() {
         let message =
-            format!("the envelope format needs a symmetric key that is not derived; {} is none", key.name);
+            format!("key {} cannot make envelopes: they need a symmetric key that is not derived", key.name);
         return Err(Error::WrongUsage(message));
     }
     let material = version.stored().expose()?;

@@ -2,7 +2,7 @@
 
 use aws_lc_rs::digest::{SHA256, digest};
 use futures_util::future::join_all;
-use keystead_chaos::{Client, Process, Response, ports, wait};
+use keystead_chaos::{Client, Process, Response, ports};
 use serde_json::{Value, json};
 
 use super::{
