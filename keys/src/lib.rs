@@ -49,6 +49,7 @@ mod rsa;
 mod signature;
 mod symmetric;
 mod version;
+mod web_token;
 
 pub use self::{
     backup::{Restored, backup, encode_backup, restore},
@@ -67,6 +68,7 @@ pub use self::{
     rsa::{OaepHash, Padding, RsaScheme, SaltLength},
     signature::{Marshaling, Recoverable, SignOptions, Signed, sign, verify},
     version::{StoredVersion, Version},
+    web_token::JwtAlgorithm,
 };
 
 /// Most stack that symmetric encryption, decryption or an HMAC uses.

@@ -189,6 +189,8 @@ mod tests {
             open,
             [
                 ("identity", "mfa/method/totp/self-enroll", Access::Public),
+                ("identity", "oidc/.well-known/openid-configuration", Access::Public),
+                ("identity", "oidc/.well-known/keys", Access::Public),
                 ("approle", "login", login),
                 ("cert", "login", login),
                 ("jwt", "login", login),

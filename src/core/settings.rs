@@ -38,6 +38,8 @@ pub struct Settings {
     pub log_engine: LogEngineName,
     /// The name of this node.
     pub node_id: String,
+    /// The URL at which clients reach this node.
+    pub api_addr: String,
     /// What audit devices may do on this node.
     pub audit: AllowedDevices,
     /// The HSMs for transit keys.
@@ -62,6 +64,7 @@ impl Default for Settings {
             storage_type: RAFT,
             log_engine: LogEngineName::default(),
             node_id: String::new(),
+            api_addr: String::new(),
             audit: AllowedDevices::default(),
             key_hsms: KeyHsms::default(),
             in_drill: false,

@@ -94,6 +94,8 @@ pub struct EngineRequest<'a> {
     pub caller: Option<&'a TokenRecord>,
     /// Lockout settings of the configuration file, which apply unless the mount was tuned.
     pub lockout: LockoutConfig,
+    /// The `api_addr` of this node.
+    pub api_addr: &'a str,
     /// Path of the route that handles the request.
     pub(super) route: &'static str,
 }
@@ -116,6 +118,7 @@ impl<'a> EngineRequest<'a> {
             unsealed,
             caller: None,
             lockout: LockoutConfig::default(),
+            api_addr: "",
             route: "",
         }
     }

@@ -181,6 +181,7 @@ impl Server {
             storage_type: kind,
             log_engine,
             node_id: audit_name,
+            api_addr: api_addr.clone(),
             audit,
             key_hsms,
             in_drill,

@@ -6,6 +6,7 @@ mod group_aliases;
 mod groups;
 mod merge;
 mod mfa;
+mod oidc;
 
 use std::{collections::BTreeMap, sync::LazyLock};
 
@@ -37,6 +38,8 @@ static DESCRIPTION: LazyLock<Description> = LazyLock::new(|| Description {
     help: "Entities and groups. An entity is a person or workload, with an alias for each of its accounts.",
     routes: [
         mfa::routes(),
+        // Identity tokens.
+        oidc::routes(),
         // Entities and groups.
         entities::routes(),
         aliases::routes(),
@@ -58,6 +61,10 @@ impl Engine for IdentityEngine {
             return Err(upgrade_needed(view.feature_level(), FEATURE_LEVEL));
         }
         dispatch(&DESCRIPTION.routes, request, view)
+    }
+
+    fn run_task(&self, task: &[&str], view: &mut MountView) -> Result<(), ApiError> {
+        oidc::run_task(task, view)
     }
 
     fn collect_garbage(&self, view: &mut MountView) -> Result<bool, ApiError> {

@@ -15,32 +15,32 @@ use crate::common::{one_node, ready_cluster, test_size, venv_program};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-fn client(cluster: &Cluster, at: usize) -> Client {
+pub(super) fn client(cluster: &Cluster, at: usize) -> Client {
     cluster.at(at).client().with_timeout(TIMEOUT)
 }
 
 /// Sends a request that must succeed, and returns the response.
-async fn call(client: &Client, method: &str, path: &str, body: Option<&Value>) -> Value {
+pub(super) async fn call(client: &Client, method: &str, path: &str, body: Option<&Value>) -> Value {
     let response = client.call(method, path, body).await.unwrap();
     assert!(response.status < 300, "{method} {path}: {} {}", response.status, response.text());
     serde_json::from_str(&response.text()).unwrap_or_default()
 }
 
-async fn post(client: &Client, path: &str, body: Value) -> Value {
+pub(super) async fn post(client: &Client, path: &str, body: Value) -> Value {
     call(client, "POST", path, Some(&body)).await
 }
 
-async fn read(client: &Client, path: &str) -> Value {
+pub(super) async fn read(client: &Client, path: &str) -> Value {
     call(client, "GET", path, None).await["data"].take()
 }
 
 /// Sends a request that must fail with 400 and this text.
-async fn refused(client: &Client, path: &str, body: Value, text: &str) {
+pub(super) async fn refused(client: &Client, path: &str, body: Value, text: &str) {
     let response = client.call("POST", path, Some(&body)).await.unwrap();
     assert!(response.status == 400 && response.errors().contains(text), "{body}: {}", response.text());
 }
 
-fn text(value: &Value) -> String {
+pub(super) fn text(value: &Value) -> String {
     value.as_str().unwrap().to_owned()
 }
 
@@ -49,12 +49,12 @@ async fn create(root: &Client, kind: &str, fields: Value) -> String {
     text(&post(root, &format!("identity/{kind}"), fields).await["data"]["id"])
 }
 
-async fn policy(root: &Client, name: &str, rules: &str) {
+pub(super) async fn policy(root: &Client, name: &str, rules: &str) {
     post(root, &format!("sys/policies/acl/{name}"), json!({ "policy": rules })).await;
 }
 
 /// Enables AppRole at `mount`, with the role `app`, whose role ID is `app`. Returns the accessor.
-async fn enable_approle(root: &Client, mount: &str) -> String {
+pub(super) async fn enable_approle(root: &Client, mount: &str) -> String {
     post(root, &format!("sys/auth/{mount}"), json!({ "type": "approle" })).await;
     post(root, &format!("auth/{mount}/role/app"), json!({ "role_id": "app" })).await;
     text(&read(root, &format!("sys/auth/{mount}")).await["accessor"])
@@ -68,7 +68,7 @@ async fn credentials(root: &Client, mount: &str, metadata: Value) -> Value {
 }
 
 /// Logs in. Returns the token and the id of its entity.
-async fn login(root: &Client, mount: &str, metadata: Value) -> (String, String) {
+pub(super) async fn login(root: &Client, mount: &str, metadata: Value) -> (String, String) {
     let body = credentials(root, mount, metadata).await;
     let auth = post(root, &format!("auth/{mount}/login"), body).await["auth"].take();
     (text(&auth["client_token"]), text(&auth["entity_id"]))

@@ -1,6 +1,7 @@
 //! Logins: identity, and the auth methods that ask other servers.
 
 mod identity;
+mod identity_tokens;
 mod jwt;
 mod kubernetes;
 mod ldap;
