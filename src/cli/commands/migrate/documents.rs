@@ -67,12 +67,13 @@ impl Migration<'_, '_> {
                 }
                 self.check_folder("CRLs", &format!("{mount}crls/"), Self::compare_crl).await
             }
+            "kubernetes" | "jwt" | "oidc" | "ldap" => self.copy_login_method(kind, mount).await,
             _ => self.check_folder("users", &format!("{mount}users/"), Self::copy_user).await,
         }
     }
 
     /// Copies the selected documents of a folder.
-    async fn copy_folder(&self, kind: &'static str, folder: &str) -> Result<(), RequestError> {
+    pub async fn copy_folder(&self, kind: &'static str, folder: &str) -> Result<(), RequestError> {
         self.check_folder(kind, folder, async |this: &Self, path: &str| this.copy_document(path, path).await)
             .await
     }
@@ -92,26 +93,20 @@ impl Migration<'_, '_> {
     }
 
     /// Returns the paths of the selected items that one of the servers has in a folder.
-    async fn selected_items(&self, folder: &str) -> Result<Vec<String>, RequestError> {
+    pub async fn selected_items(&self, folder: &str) -> Result<Vec<String>, RequestError> {
         let paths = self.names(folder, folder).await?.into_iter().map(|name| format!("{folder}{name}"));
         Ok(paths.filter(|path| self.selection.contains(path)).collect())
     }
 
     async fn copy_policy(&self, path: &str) -> Result<CopyResult, RequestError> {
         let source = document(&self.source, path).await?.as_ref().and_then(rules);
-        if source.iter().flatten().any(Rule::is_templated) {
-            self.report(
-                path,
-                "rules with {{...}} grant nothing, because identities are not copied; add others",
-            );
-        }
         if path == DEFAULT_POLICY
             && source.is_some()
             && source == document(&self.target, path).await?.as_ref().and_then(rules)
         {
             return Ok(CopyResult::Unchanged);
         }
-        self.copy_document(path, path).await
+        self.copy_with_templates(path, "policy").await
     }
 
     /// Copies the settings of a user that the operator has created in the target.
@@ -141,7 +136,18 @@ impl Migration<'_, '_> {
     /// Copies the policy, role or configuration at `path`. `item` is its path in the report.
     pub async fn copy_document(&self, item: &str, path: &str) -> Result<CopyResult, RequestError> {
         let existing = document(&self.target, path).await?;
-        let Some(mut source) = document(&self.source, path).await? else {
+        self.copy_fields(item, path, document(&self.source, path).await?, existing).await
+    }
+
+    /// Makes the document at `path`, which the target has as `existing`, equal to `source`.
+    pub async fn copy_fields(
+        &self,
+        item: &str,
+        path: &str,
+        source: Option<Fields>,
+        existing: Option<Fields>,
+    ) -> Result<CopyResult, RequestError> {
+        let Some(mut source) = source else {
             return Ok(only_in_target(existing.is_some()));
         };
         let change = match &existing {
@@ -164,7 +170,7 @@ impl Migration<'_, '_> {
     ///
     /// If the target ignored a field, the write is undone: without one of its restrictions, a role
     /// would permit more clients than in the source.
-    async fn write_document(
+    pub async fn write_document(
         &self,
         path: &str,
         source: Fields,
@@ -200,7 +206,7 @@ impl Migration<'_, '_> {
 }
 
 /// Reads those fields of a policy, a role or a configuration that can be written.
-async fn document(api: &Api, path: &str) -> Result<Option<Fields>, RequestError> {
+pub async fn document(api: &Api, path: &str) -> Result<Option<Fields>, RequestError> {
     let Some(mut fields) = api.read(path).await? else { return Ok(None) };
     if path.starts_with("sys/policies/") {
         fields.retain(|name, _| name == "policy");
@@ -276,9 +282,10 @@ pub fn unsupported(names: &[String]) -> RequestError {
 /// `None` if the target would refuse the policy.
 fn rules(document: &Fields) -> Option<Vec<Rule>> {
     let policy = Policy::parse("", document.get("policy")?.as_str()?).ok()?;
-    // Keystead has no identities and no control groups.
-    let has_effect =
-        |rule: &Rule| !rule.path.starts_with("identity/") && rule.path != "sys/control-group/request";
+    // Keystead has no OIDC provider and no control groups.
+    let has_effect = |rule: &Rule| {
+        !rule.path.starts_with("identity/oidc/provider/") && rule.path != "sys/control-group/request"
+    };
     let mut rules: Vec<_> =
         policy.rules.into_iter().filter(has_effect).map(|rule| Rule { line: 0, ..rule }).collect();
     rules.sort_by(|a, b| a.path.cmp(&b.path));

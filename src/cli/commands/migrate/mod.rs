@@ -11,13 +11,16 @@
 //! - [`transit`] copies keys, and [`round_trip`] proves them.
 //! - [`mounts`] copies secrets engines and auth methods with their settings.
 //! - [`documents`] copies policies, roles and quotas.
+//! - [`identity`] copies entities and groups, and [`logins`] the methods that ask other servers.
 //! - [`uncopied`] reports restrictions of the source that this command does not copy.
 //! - [`selection`] has the paths of `-path`.
 //! - [`report`] counts what was copied and lists what was not.
 
 mod api;
 mod documents;
+mod identity;
 mod kv;
+mod logins;
 mod mounts;
 mod report;
 mod round_trip;
@@ -26,6 +29,7 @@ mod transit;
 mod uncopied;
 
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::future::Future;
 
 use futures_util::{Stream, TryStreamExt as _, stream};
@@ -64,8 +68,8 @@ pub const COMMANDS: &[Command] = &[
         about: "Copies the data of a running HashiCorp Vault or OpenBao server into this cluster:\n\n    \
                 $ export VAULT_FROM_TOKEN=...\n    \
                 $ {program} migrate vault -from=https://old.example:8200 -from-ca-cert=old-ca.pem\n\n\
-                It copies kv secrets and transit keys with all versions, policies, AppRole and certificate roles, \
-                token roles, quotas, and the settings of mounts. Only -allow-key-export changes the source. At the \
+                It copies kv secrets and transit keys with all versions, policies, entities and groups, the \
+                roles of auth methods, quotas, and the settings of mounts. Only -allow-key-export changes the source. At the \
                 end it compares both servers, and lists each difference and each restriction of the source that it \
                 cannot copy.\n\n\
                 Run the command again to continue after an interruption, or to copy what was added to the source \
@@ -161,6 +165,8 @@ struct Migration<'a, 'u> {
     allows_key_export: bool,
     selection: Selection,
     pass: Cell<Pass>,
+    /// The auth methods of the source, by their accessors.
+    accessors: RefCell<BTreeMap<String, identity::SourceMount>>,
     has_written: Cell<bool>,
     report: RefCell<Report>,
     display: RefCell<(&'a mut Ui<'u>, ProgressDisplay)>,
@@ -190,6 +196,7 @@ fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
         allows_key_export: invocation.flags.bool("allow-key-export"),
         selection,
         pass: Cell::new(if is_dry_run { Pass::DryRun } else { Pass::Copy }),
+        accessors: RefCell::default(),
         has_written: Cell::new(false),
         report: RefCell::default(),
         display: RefCell::new((&mut *invocation.ui, ProgressDisplay::new("Checked"))),
@@ -324,9 +331,16 @@ impl Migration<'_, '_> {
     }
 
     async fn copy_all(&self) -> Result<(), RequestError> {
+        // Policies and aliases need the accessors of the mounts. Roles come after the identities,
+        // because a login before would create a second entity, without the restrictions of the first.
+        let methods = self.copy_auth_mounts().await?;
+        self.map_accessors().await?;
         self.copy_policies().await?;
         self.copy_secrets_engines().await?;
-        self.copy_auth_methods().await?;
+        Box::pin(self.copy_identities()).await?;
+        for (kind, mount) in methods {
+            Box::pin(self.copy_roles(&kind, &mount)).await?;
+        }
         self.copy_quotas().await
     }
 

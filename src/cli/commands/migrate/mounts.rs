@@ -14,6 +14,9 @@ use crate::cli::RequestError;
 /// Mounts that every server has and that are not copied.
 const SYSTEM_MOUNTS: [&str; 4] = ["sys/", "identity/", "cubbyhole/", "agent-registry/"];
 
+/// The auth methods that are copied.
+const AUTH_METHODS: [&str; 8] = ["approle", "cert", "jwt", "kubernetes", "ldap", "oidc", "token", "userpass"];
+
 /// The numeric lockout settings of an auth method, with the values that 0 stands for.
 const LOCKOUT_DEFAULTS: [(&str, u64); 3] =
     [("lockout_threshold", 5), ("lockout_duration", 900), ("lockout_counter_reset_duration", 900)];
@@ -57,19 +60,20 @@ impl Migration<'_, '_> {
         Ok(())
     }
 
-    /// Copies auth methods and their roles to the target, and reports what cannot be copied.
-    pub async fn copy_auth_methods(&self) -> Result<(), RequestError> {
-        let mounts_row = self.add_row("auth methods", "sys/auth/");
+    /// Copies the mounts of auth methods, and reports those that cannot be copied.
+    /// Returns the type and the path of each whose roles can be copied.
+    pub async fn copy_auth_mounts(&self) -> Result<Vec<(String, String)>, RequestError> {
+        let (mounts_row, mut copied) = (self.add_row("auth methods", "sys/auth/"), Vec::new());
         for mount in self.mounts("sys/auth", "auth/").await? {
             let (kind, _) = kind_and_version(&mount.source);
-            if !matches!(kind, "token" | "approle" | "cert" | "userpass") {
-                let remedy = "let the clients log in with AppRole, certificates or passwords";
+            if !AUTH_METHODS.contains(&kind) {
+                let remedy = format!("let the clients log in with one of {}", AUTH_METHODS.join(", "));
                 self.report_mount(&mount, format!("auth methods of type {kind} are not copied; {remedy}"));
             } else if self.copy_mount(mounts_row, &mount).await? {
-                self.copy_roles(kind, &mount.content).await?;
+                copied.push((kind.to_owned(), mount.content.clone()));
             }
         }
-        Ok(())
+        Ok(copied)
     }
 
     /// Returns the selected mounts of the source, and reports those that only the target has.
@@ -197,7 +201,7 @@ async fn settings(api: &Api, mount: &Mount, entry: &Value) -> Result<Fields, Req
     if let Some(token_type) = fields.get_mut("token_type").filter(|value| **value == "default-service") {
         *token_type = Value::Null;
     }
-    if matches!(text(entry, "type"), "userpass" | "approle") {
+    if matches!(text(entry, "type"), "userpass" | "approle" | "ldap") {
         let mut tuned = api.read(&format!("{}tune", mount.settings)).await?.unwrap_or_default();
         let defaults = LOCKOUT_DEFAULTS.map(|(name, default)| (name, Value::from(default)));
         for (name, default) in defaults.into_iter().chain([("lockout_disable", false.into())]) {

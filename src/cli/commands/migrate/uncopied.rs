@@ -9,14 +9,10 @@ use super::{
 };
 use crate::cli::RequestError;
 
-const NO_IDENTITIES: &str =
-    "identities are not copied; add these policies to the roles or users of the clients";
 const NO_SENTINEL: &str = "the target has no Sentinel policies; restrict these clients with ACL policies";
 
 /// Folders with items that Keystead does not have, and the reason for the report.
-const UNSUPPORTED: [(&str, &str); 5] = [
-    ("identity/group/name/", NO_IDENTITIES),
-    ("identity/mfa/login-enforcement/", "the target has no MFA; these clients would log in without it"),
+const UNSUPPORTED: [(&str, &str); 3] = [
     ("sys/policies/egp/", NO_SENTINEL),
     ("sys/policies/rgp/", NO_SENTINEL),
     ("sys/namespaces/", "a child namespace is copied by a run with -namespace"),
@@ -33,7 +29,7 @@ const OWN_EXEMPT_PATHS: [&str; 4] =
 const CONFIGURATION: &str = "sys/config/state/sanitized";
 
 impl Migration<'_, '_> {
-    /// Reports audit devices, identities, settings of the server, and features that Keystead lacks.
+    /// Reports audit devices, login MFA, settings of the server, and features that Keystead lacks.
     pub async fn report_uncopied(&self) -> Result<(), RequestError> {
         let note = "tokens and leases are not copied; clients log in again";
         self.report.borrow_mut().add_note("auth/token/", note.to_owned());
@@ -46,7 +42,8 @@ impl Migration<'_, '_> {
             self.or_report(path, self.compare_settings(path)).await?;
         }
         self.or_report("sys/audit", self.report_audit_devices()).await?;
-        self.or_report("identity/entity/name/", self.report_entities()).await?;
+        self.or_report("identity/mfa/login-enforcement/", self.report_mfa()).await?;
+        self.or_report("identity/oidc/client/", self.report_oidc_clients()).await?;
         self.or_report("sys/mounts/cubbyhole/tune", self.compare_lease_limits()).await?;
         self.or_report(CONFIGURATION, self.report_configuration()).await?;
         Ok(())
@@ -59,33 +56,6 @@ impl Migration<'_, '_> {
                 let kind = text(&device, "type");
                 let reason = format!("audit devices are not copied; enable one of type {kind} in the target");
                 self.report(&format!("sys/audit/{path}"), reason);
-            }
-        }
-        Ok(())
-    }
-
-    /// Reports entities that are disabled or have policies. Others are left out, because every
-    /// login creates an entity.
-    async fn report_entities(&self) -> Result<(), RequestError> {
-        for name in self.source.list("identity/entity/name/").await? {
-            let path = format!("identity/entity/name/{name}");
-            let entity = Value::from(self.source.read(&path).await?.unwrap_or_default());
-            if entity["disabled"] == true {
-                let aliases = entity["aliases"].as_array().into_iter().flatten();
-                // The name of an AppRole alias is the role ID, which can be the only credential.
-                let alias = |alias: &Value| match text(alias, "mount_type") {
-                    "approle" => format!(
-                        "role {} at {}",
-                        text(&alias["metadata"], "role_name"),
-                        text(alias, "mount_path")
-                    ),
-                    _ => format!("{} at {}", text(alias, "name"), text(alias, "mount_path")),
-                };
-                let aliases = aliases.map(alias).collect::<Vec<_>>().join(", ");
-                let reason = "this entity is disabled, but identities are not copied";
-                self.report(&path, format!("{reason}; remove its logins from both servers ({aliases})"));
-            } else if !is_default(&entity["policies"]) {
-                self.report(&path, NO_IDENTITIES);
             }
         }
         Ok(())

@@ -1,6 +1,7 @@
 //! `migrate vault` copies the data of HashiCorp's `vault` into a cluster.
 
 mod keys;
+mod logins;
 
 use std::{
     path::Path,
@@ -199,7 +200,6 @@ async fn fill_others(vault: &Vault) {
     vault.write("sys/policies/acl/own", json!({ "policy": own })).await;
     vault.write("sys/quotas/rate-limit/old", json!({ "path": "old/", "rate": 500, "interval": "2s" })).await;
     vault.write("identity/entity", json!({ "name": "ann", "policies": "app" })).await;
-    vault.write("identity/entity", json!({ "name": "without-policies" })).await;
     for method in ["approle", "userpass", "cert"] {
         vault.write(&format!("sys/auth/{method}"), json!({ "type": method })).await;
     }
@@ -248,6 +248,7 @@ async fn everything_that_the_api_shows_is_copied() {
         "old/a%20b/%2541",
         "secret/config",
         "sys/policies/acl/app",
+        "sys/policies/acl/own",
         "auth/approle/role/web/role-id",
         "auth/token/roles/ci",
         "sys/quotas/rate-limit/old",
@@ -265,13 +266,11 @@ async fn everything_that_the_api_shows_is_copied() {
         ("auth/userpass/users/ann", "passwords cannot be read"),
         ("auth/approle/role/web/secret-id", "secret IDs cannot be read"),
         ("auth/token/", "tokens and leases are not copied"),
-        ("sys/policies/acl/own", "rules with {{...}} grant nothing"),
-        ("identity/entity/name/ann", "identities are not copied"),
         ("secret/a", "the data of the deleted version 3 cannot be read"),
     ] {
         assert!(reason(&report, path).contains(text), "{path}: {report:#}");
     }
-    assert_eq!(reason(&report, "identity/entity/name/without-policies"), "");
+    assert_eq!(read(&target, "identity/entity/name/ann").await["policies"], json!(["app"]));
 
     // What is new in the source is added, and what is new in the target is kept.
     let [new, newer] = ["new", "newer"].map(|value| json!({ "data": { "value": value } }));
@@ -517,11 +516,7 @@ async fn every_restriction_is_copied_or_an_item_to_do() {
         ("sys/policies/acl/default", "-force"),
         ("auth/userpass/users/ann", "passwords cannot be read"),
         ("auth/cert/crls/ca", "write it to the target"),
-        (
-            entity.as_str(),
-            "disabled, but identities are not copied; remove its logins from both servers (role web",
-        ),
-        ("identity/mfa/login-enforcement/all", "no MFA"),
+        ("identity/mfa/login-enforcement/all", "would log in without it"),
         ("sys/quotas/config", "rate_limit_exempt_paths"),
         ("sys/config/cors", "allowed_origins"),
         ("sys/config/state/sanitized", "set max_lease_ttl = \"3600000s\""),
@@ -529,6 +524,7 @@ async fn every_restriction_is_copied_or_an_item_to_do() {
         ("sys/config/state/sanitized", "x_forwarded_for_authorized_addrs"),
     ];
     assert_to_do(&run(&[]).await, &expected);
+    assert_eq!(read(target, &entity).await["disabled"], true);
     let created = target
         .call("POST", "auth/token/create", Some(&json!({ "ttl": "700h", "policies": ["default"] })))
         .await;
