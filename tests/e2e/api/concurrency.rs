@@ -77,6 +77,7 @@ const WRITES: &[&str] = &[
     "DELETE auth/userpass/users/@",
     r#"PUT identity/entity/name/@ {"policies":"@"}"#,
     r#"PUT identity/group/name/@ {"policies":"@","member_entity_ids":[],"member_group_ids":[]}"#,
+    r#"PUT identity/mfa/method/totp {"method_name":"@","issuer":"@"}"#,
     "DELETE identity/group/name/@",
     "DELETE identity/entity/name/@",
     r#"PUT identity/oidc/config {"issuer":"https://@.example"}"#,

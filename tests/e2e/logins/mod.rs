@@ -5,4 +5,5 @@ mod identity_tokens;
 mod jwt;
 mod kubernetes;
 mod ldap;
+mod mfa;
 mod userpass;
