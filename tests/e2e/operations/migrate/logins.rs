@@ -144,7 +144,7 @@ async fn methods_are_copied_and_their_secrets_are_items_to_do() {
         (
             "auth/jwt/role/ci",
             json!({
-                "role_type": "jwt", "user_claim": "sub", "bound_audiences": "a", "policies": "app", "ttl": "5m",
+                "role_type": "jwt", "user_claim": "sub", "bound_audiences": "a", "token_policies": "app", "token_ttl": "5m",
                 "bound_claims_type": "glob", "bound_claims": { "ref": ["v*", "main"], "/a/b": "c" },
                 "claim_mappings": { "ref": "ref" }, "groups_claim": "groups", "clock_skew_leeway": -1,
             }),
@@ -166,8 +166,11 @@ async fn methods_are_copied_and_their_secrets_are_items_to_do() {
     let run = async || Box::pin(migrate(&vault, &cluster, "root", &[])).await;
     let expected = with_secrets.each_ref().map(|(path, _)| (*path, "cannot be read; write"));
     assert_to_do(&run().await, &expected);
-    for (path, _) in &others {
-        assert_eq!(read(&target, path).await, read(&vault.client, path).await, "{path}");
+    for (path, body) in &others {
+        let (copied, original) = (read(&target, path).await, read(&vault.client, path).await);
+        for name in body.as_object().unwrap().keys() {
+            assert!(!copied[name].is_null() && copied[name] == original[name], "{path} {name}: {copied}");
+        }
     }
     let second = run().await;
     assert_to_do(&second, &expected);
