@@ -17,6 +17,7 @@ mod baseline_appends;
 mod baseline_server;
 mod compare;
 mod hsm;
+mod identity;
 mod jwt;
 mod kes;
 mod lifecycle;
@@ -69,6 +70,7 @@ fn main() -> Result<()> {
         Box::pin(access::all(&args, &mut report)).await?;
         Box::pin(tokens::all(&args, &mut report)).await?;
         Box::pin(transit::all(&args, &mut report)).await?;
+        Box::pin(identity::all(&args, &mut report)).await?;
         Box::pin(lifecycle::all(&args, &mut report)).await
     })?;
     report.end()?;

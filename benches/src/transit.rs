@@ -171,18 +171,8 @@ async fn many_keys(args: &Args, report: &mut Report) -> Result<()> {
     let before = usage::of_process(cluster.at(leader).pid())?.cpu;
     tokio::time::sleep(IDLE).await;
     let idle = (usage::of_process(cluster.at(leader).pid())?.cpu - before).div_duration_f64(IDLE) * 100.0;
-    let mut failovers = Vec::new();
-    for _ in 0..TURNS {
-        let leader = cluster.leader().await?;
-        let survivor = cluster.others(leader)[0];
-        cluster.at(leader).kill();
-        let begun = Instant::now();
-        cluster.wait_writable(survivor, WAIT_TIMEOUT).await?;
-        failovers.push(begun.elapsed().as_secs_f64());
-        Box::pin(cluster.start_and_unseal(leader)).await?;
-        cluster.wait_writable(leader, WAIT_TIMEOUT).await?;
-    }
-    let (used, resident_mib, failover_s) = (median(used), resident_kib as f64 / 1024.0, median(failovers));
+    let (used, resident_mib, failover_s) =
+        (median(used), resident_kib as f64 / 1024.0, failover_s(&cluster).await?);
     report.result(
         "transit/keys",
         &format!(
@@ -199,8 +189,24 @@ async fn many_keys(args: &Args, report: &mut Report) -> Result<()> {
     )
 }
 
+/// Kills the leader several times, and returns the median of the seconds until the next write.
+pub async fn failover_s(cluster: &Cluster) -> Result<f64> {
+    let mut failovers = Vec::new();
+    for _ in 0..TURNS {
+        let leader = cluster.leader().await?;
+        let survivor = cluster.others(leader)[0];
+        cluster.at(leader).kill();
+        let begun = Instant::now();
+        cluster.wait_writable(survivor, WAIT_TIMEOUT).await?;
+        failovers.push(begun.elapsed().as_secs_f64());
+        Box::pin(cluster.start_and_unseal(leader)).await?;
+        cluster.wait_writable(leader, WAIT_TIMEOUT).await?;
+    }
+    Ok(median(failovers))
+}
+
 /// Posts `body` to each path on one node, and returns the responses per second.
-async fn send(
+pub async fn send(
     cluster: &Cluster,
     at: usize,
     paths: impl Iterator<Item = String>,
@@ -214,7 +220,8 @@ async fn send(
     Ok(load::run(target, Plan { requests, connections: CONNECTIONS, until, settle: false }).await?.per_second)
 }
 
-async fn post(cluster: &Cluster, path: &str, body: Value) -> Result<()> {
+/// Posts `body` to the leader.
+pub async fn post(cluster: &Cluster, path: &str, body: Value) -> Result<()> {
     cluster.at(cluster.leader().await?).call("POST", path, Some(&body)).await?.ok()?;
     Ok(())
 }
