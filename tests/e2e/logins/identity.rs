@@ -376,6 +376,12 @@ async fn tokens_from_before_an_upgrade_work_without_an_entity() {
     let (token, id) = login(&root, "a", json!({})).await;
     assert_eq!(id, "");
     let early = root.call("POST", "identity/entity", Some(&json!({}))).await.unwrap();
+    let rules = r#"path "a/{{identity.entity.name}}" {
+                     policy = "read"
+                     allow_slashes_in_identity_templates = true
+                   }"#;
+    let slashes = root.call("POST", "sys/policies/acl/a", Some(&json!({ "policy": rules }))).await.unwrap();
+    assert!(slashes.errors().contains("upgrade all nodes"), "{}", slashes.text());
     cluster.at(0).stop().await.unwrap();
     cluster.at(0).configure(|config| config.binary = None);
     Box::pin(cluster.start_and_unseal(0)).await.unwrap();
