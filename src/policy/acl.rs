@@ -209,7 +209,8 @@ impl Acl {
                 let bare = path.strip_suffix('/').filter(|bare| {
                     rule.denies() && MOUNT_ENDPOINTS.iter().any(|endpoint| bare.starts_with(endpoint))
                 });
-                for path in bare.map(str::to_owned).into_iter().chain([path.clone()]) {
+                let of_names = rule.denies().then(|| only_names(&path)).flatten();
+                for path in bare.map(str::to_owned).into_iter().chain(of_names).chain([path.clone()]) {
                     let entry = merged.entry(path.clone()).or_insert_with(|| Merged {
                         rule: Rule { path, ..Rule::default() },
                         ..Merged::default()
@@ -537,4 +538,14 @@ fn with_lowercase_name(path: &str) -> Cow<'_, str> {
         Some(name) => Cow::Owned(format!("{}{}", &path[..path.len() - name.len()], name.to_lowercase())),
         None => Cow::Borrowed(path),
     }
+}
+
+/// Narrows a pattern such as `identity/+/+/Admin` to the names of entities and groups, in lower case.
+///
+/// Requests have such names in lower case, so the pattern itself does not match them.
+fn only_names(pattern: &str) -> Option<String> {
+    let parts: Vec<&str> = pattern.splitn(4, '/').collect();
+    let ["identity" | "+", kind, "name" | "+", name] = parts[..] else { return None };
+    let lowercase = name.to_lowercase();
+    (lowercase != name).then(|| format!("identity/{kind}/name/{lowercase}"))
 }

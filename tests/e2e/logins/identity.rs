@@ -197,13 +197,16 @@ async fn no_spelling_passes_a_deny_or_gives_root() {
     let root = client(&cluster, 0);
     let rules = r#"path "identity/*" { policy = "write" }
                    path "identity/entity/name/Admin" { capabilities = ["deny"] }
+                   path "identity/+/+/Boss" { capabilities = ["deny"] }
                    path "identity/group/name/admins" { capabilities = ["deny"] }"#;
     policy(&root, "manager", rules).await;
     let created = post(&root, "auth/token/create", json!({ "policies": "manager" })).await;
     let manager = root.clone().with_token(text(&created["auth"]["client_token"]));
     let admin = create(&root, "entity", json!({ "name": "Admin" })).await;
     let denied = ["entity/name/Admin", "entity/name/admin", "entity/name/ADMIN", "group/name/Admins"];
-    for path in denied.into_iter().chain(["import/entity", "import/group"]) {
+    for path in
+        denied.into_iter().chain(["entity/name/Boss", "group/name/boss", "import/entity", "import/group"])
+    {
         let response = manager.call("POST", &format!("identity/{path}"), Some(&json!({}))).await.unwrap();
         assert_eq!(response.status, 403, "{path}");
     }
