@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Alias, Entity, Identity, Kind, Store, entities::Membership};
+use super::{Alias, Entity, Identity, Kind, Store, entities::Membership, fold_alias};
 use crate::{
     logical::ApiError,
     token::{LoginAlias, TokenRecord},
@@ -83,7 +83,7 @@ impl Store<'_> {
         let Some(mut entity) = self.entity_or_successor(&token.entity_id)? else { return Ok(()) };
         // An operator may have given the entity another account at this mount.
         let alias = entity.alias(&login.mount_accessor);
-        if alias.is_some_and(|alias| alias.name.to_lowercase() == login.name.to_lowercase()) {
+        if alias.is_some_and(|alias| fold_alias(&alias.name) == fold_alias(&login.name)) {
             let old = entity.clone();
             self.set_external_groups(&mut entity, &login.mount_accessor, groups)?;
             self.check_renewed_groups(&old, &entity)?;

@@ -31,7 +31,7 @@ pub use self::{
     groups::{Group, GroupAlias},
     logins::MAX_ALIAS_BYTES,
     mfa::{Enforcement, MfaConfig, MfaMethod, MfaSecrets},
-    store::{Kind, Store},
+    store::{Kind, Store, fold_alias},
     templates::TemplateValue,
     totp::{TotpSecret, TotpSettings},
 };

@@ -63,7 +63,7 @@ impl Kind {
 
     fn login_entry(self, mount_accessor: &str, name: &str) -> Vec<String> {
         // A name from another server can be longer than a segment of a path.
-        let hash = blake3::hash(name.to_lowercase().as_bytes());
+        let hash = blake3::hash(fold_alias(name).as_bytes());
         vec![format!("{}-login", self.name()), mount_accessor.to_owned(), hex::encode(hash.as_bytes())]
     }
 
@@ -267,6 +267,15 @@ impl<'a> Store<'a> {
             tracing::debug!(kind, change, id, "identity changed");
         });
     }
+}
+
+/// Converts the name of an alias to the form in which its upper and lower case are equal.
+///
+/// Clients can often choose their names at an identity server. So a character that is not the capital
+/// of its lower case stays: the Kelvin sign (U+212A) must not give the entity of a name with `k`.
+pub fn fold_alias(name: &str) -> String {
+    let fold = |c: char| c.to_lowercase().find(|lower| lower.to_uppercase().eq([c])).unwrap_or(c);
+    name.chars().map(fold).collect()
 }
 
 pub(super) fn full_path<'p>(path: &[&'p str]) -> Vec<&'p str> {

@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     framework::{Access, EngineRequest, EngineRoute, MountView, reads, route, writes},
-    identity::{Alias, Entity, Kind, Store},
+    identity::{Alias, Entity, Kind, Store, fold_alias},
     logical::{
         ApiError, HandlerResult,
         Operation::{Delete, List, Read, Update},
@@ -85,7 +85,7 @@ fn write(
             *field = sent;
         }
     }
-    let account = |alias: &Alias| (alias.mount_accessor.clone(), alias.name.to_lowercase());
+    let account = |alias: &Alias| (alias.mount_accessor.clone(), fold_alias(&alias.name));
     if old.as_ref().map(account) != Some(account(&alias)) {
         check_alias(&alias.name, &alias.mount_accessor, &mounts)?;
         if store.id_by_alias(Kind::Entity, &alias.mount_accessor, &alias.name)?.is_some() {

@@ -220,6 +220,20 @@ async fn no_spelling_passes_a_deny_or_gives_root() {
 }
 
 #[tokio::test]
+async fn another_character_with_the_same_lower_case_is_another_alias() {
+    let cluster = Box::pin(one_node().ready()).await.unwrap();
+    let root = client(&cluster, 0);
+    let accessor = enable_approle(&root, "a").await;
+    let kate = create(&root, "entity-alias", json!({ "name": "kate", "mount_accessor": accessor })).await;
+    // The second name begins with the Kelvin sign.
+    for (name, is_kate) in [("KATE", true), ("\u{212a}ate", false)] {
+        let query = json!({ "alias_name": name, "alias_mount_accessor": accessor });
+        let found = post(&root, "identity/lookup/entity", query).await;
+        assert_eq!(found["data"]["aliases"][0]["id"] == kate, is_kate, "{name}");
+    }
+}
+
+#[tokio::test]
 async fn merge_keeps_one_alias_for_each_mount() {
     let cluster = Box::pin(one_node().ready()).await.unwrap();
     let root = client(&cluster, 0);
