@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use bincode::{Decode, Encode};
 
-use super::{Engine, EngineRequest, MountView, mfa};
+use super::{Engine, EngineRequest, LoginLog, MountView, mfa};
 use crate::{
     identity::{self, Store},
-    logical::{ApiError, HandlerResult, Logical, ResponseBody},
+    logical::{ApiError, HandlerResult, Logical, Request, ResponseBody},
     state::{MountEntry, Transaction},
     token::{self, LoginAlias, TokenRecord, TokenRequest, Unsealed},
 };
@@ -72,7 +72,7 @@ pub fn login_response(login: &EngineRequest<'_>, accepted: Login, view: &mut Mou
     if view.feature_level() >= identity::FEATURE_LEVEL {
         return mfa::begin(login, accepted, view);
     }
-    finish_login(login.mount, accepted, login.unsealed, view.txn)
+    finish_login(login.original, login.mount, accepted, login.unsealed, view.txn)
 }
 
 /// Finds or creates the entity of a login, stores its metadata and groups, and issues the token.
@@ -82,6 +82,7 @@ pub fn login_response(login: &EngineRequest<'_>, accepted: Login, view: &mut Mou
 /// # Errors
 /// As [`login_response`].
 pub(super) fn finish_login(
+    request: &Request,
     mount: &MountEntry,
     accepted: Login,
     unsealed: &Unsealed,
@@ -94,7 +95,9 @@ pub(super) fn finish_login(
     let mut found = None;
     if txn.feature_level() >= identity::FEATURE_LEVEL {
         let mut store = Store::with_cache(txn, &unsealed.parsed);
-        let entity = store.entity_for_alias(&mount.accessor, &alias)?;
+        let entity = store
+            .entity_for_alias(&mount.accessor, &alias)
+            .inspect_err(|error| log_if_disabled(error, request, mount, &token.display_name))?;
         let login =
             LoginAlias { mount_accessor: mount.accessor.clone(), name: alias, metadata: alias_metadata };
         token.entity_id.clone_from(&entity.id);
@@ -107,6 +110,13 @@ pub(super) fn finish_login(
         identity.add_policies(&mut auth);
     }
     Ok(ResponseBody::Logical(Logical { auth: Some(auth), warnings: issued.warnings, ..Logical::default() }))
+}
+
+/// Logs the failure of the login of `name`, if the search for its entity has found a disabled one.
+pub(super) fn log_if_disabled(error: &ApiError, request: &Request, mount: &MountEntry, name: &str) {
+    if matches!(error, ApiError::Forbidden(_)) {
+        LoginLog::at(request, &mount.path).failed(name, "entity", "the entity is disabled");
+    }
 }
 
 /// Replaces the external groups that the entity of a token has through the mount of its login.

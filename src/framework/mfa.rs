@@ -9,7 +9,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use bincode::{Decode, Encode};
 use serde_json::{Map, Value, json};
 
-use super::{EngineRequest, Login, LoginLog, MountView, auth_method::finish_login};
+use super::{
+    EngineRequest, Login, LoginLog, MountView,
+    auth_method::{finish_login, log_if_disabled},
+};
 use crate::{
     barrier::MountId,
     identity::{Enforcement, MfaConfig, MfaSecrets, Store, TotpSecret},
@@ -58,9 +61,12 @@ struct Challenge<'a> {
 pub(super) fn begin(request: &EngineRequest<'_>, login: Login, view: &mut MountView) -> HandlerResult {
     let config = view.identity().mfa_config()?;
     if config.enforcements.is_empty() {
-        return finish_login(request.mount, login, request.unsealed, view.txn);
+        return finish_login(request.original, request.mount, login, request.unsealed, view.txn);
     }
-    let mut challenge = Challenge::new(&config, request.mount, &login, &mut view.identity())?;
+    let mut challenge =
+        Challenge::new(&config, request.mount, &login, &mut view.identity()).inspect_err(|error| {
+            log_if_disabled(error, request.original, request.mount, &login.token.display_name)
+        })?;
     if !challenge.enforcements.is_empty() {
         challenge.secrets = view.identity().mfa_secrets(&challenge.entity_id)?;
         if request.original.mfa.is_empty() {
@@ -74,7 +80,7 @@ pub(super) fn begin(request: &EngineRequest<'_>, login: Login, view: &mut MountV
             return Err(ApiError::unauthenticated());
         }
     }
-    finish_login(request.mount, login, request.unsealed, view.txn)
+    finish_login(request.original, request.mount, login, request.unsealed, view.txn)
 }
 
 /// Ends the pending login `id` if the codes satisfy all enforcements.
@@ -103,7 +109,7 @@ pub fn validate(
     challenge.secrets.pending.retain(|other| *other != name);
     store.save_mfa_secrets(&challenge.entity_id, &challenge.secrets)?;
     store.delete(&pending_path(&name))?;
-    finish_login(mount, pending.login, unsealed, txn)
+    finish_login(request, mount, pending.login, unsealed, txn)
 }
 
 /// Returns a new secret for the entity of the pending login `id`. A repeated call returns the same.

@@ -147,6 +147,12 @@ async fn changes_reach_existing_tokens_on_every_node() {
     check_all_nodes(&cluster, &tokens, None, "bea/red").await;
     let body = credentials(&root, "a", json!({})).await;
     assert_eq!(root.call("POST", "auth/a/login", Some(&body)).await.unwrap().status, 403);
+    wait::until("the reason in a log", TIMEOUT, || async {
+        let is_logged = (0..3).any(|at| cluster.at(at).log().contains("the entity is disabled"));
+        if is_logged { Ok(()) } else { Err("no log has it".to_owned()) }
+    })
+    .await
+    .unwrap();
     post(&root, &entity, json!({ "disabled": false })).await;
     check_all_nodes(&cluster, &tokens, Some("bea/red"), "company").await;
     call(&root, "DELETE", &entity, None).await;
