@@ -228,6 +228,14 @@ pub fn locked_users<'m>(
     Ok(json::object([("by_namespace", namespaces), ("total", total.into())]))
 }
 
+/// Returns the number of counts of failed logins that a mount stores.
+///
+/// # Errors
+/// When the state cannot be read.
+pub fn stored_counts(view: &MountView) -> Result<u64, ApiError> {
+    view.count(&["lockout"])
+}
+
 /// Ends the lockout of the user `name`.
 ///
 /// # Errors

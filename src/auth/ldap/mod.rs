@@ -47,6 +47,8 @@ const MAX_PASSWORD_BYTES: usize = 1_024;
 const PASSWORDS: &str = "passwords";
 /// The task that deletes a count of failed logins.
 const FAILURES: &str = "failures";
+/// Number of stored counts from which unknown names get none. Any client can send such names.
+const MAX_COUNTS_FOR_UNKNOWN: u64 = 10_000;
 /// A password is kept this much longer than needed, so that most logins do not write it.
 const PASSWORD_SLACK_MS: u64 = 3_600_000;
 
@@ -170,6 +172,10 @@ fn login(request: &EngineRequest<'_>, fields: LoginFields, view: &mut MountView)
         Verdict::Accepted(user) => user,
         Verdict::Refused { name, check, reason } => {
             log.failed(sent, check, reason);
+            // A wrong password always counts, so a flood of names does not switch the lockout off.
+            if check != "password" && lockout::stored_counts(view)? >= MAX_COUNTS_FOR_UNKNOWN {
+                return Err(invalid_credentials());
+            }
             let first = fold(name.as_deref().unwrap_or(sent));
             // A user can have several usernames. The first one has the failures of all.
             for name in BTreeSet::from([sent, first.as_str()]) {
