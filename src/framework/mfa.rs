@@ -26,7 +26,7 @@ use crate::{
 const PENDING_MS: u64 = 300_000;
 /// Maximum number of pending logins of one entity. A further one replaces the oldest.
 const MAX_PENDING: usize = 32;
-/// Number of pending logins that one step of the garbage collection looks at.
+/// Maximum number of pending logins that one step of the garbage collection checks.
 const COLLECTED_AT_ONCE: usize = 200;
 
 const WARNING: &str = "A login request was issued that is subject to MFA validation. Please make sure to validate \
@@ -43,12 +43,12 @@ struct Pending {
     mount_path: String,
     entity_id: String,
     expires_ms: u64,
-    /// Secrets from [`enrol`] by their methods. The entity gets one when the login succeeds with it.
+    /// New secrets from [`enrol`], by method id. One is saved when the login succeeds with its code.
     offered: BTreeMap<String, TotpSecret>,
 }
 record!(Pending);
 
-/// What one login has to prove.
+/// The MFA requirements of one login, and the TOTP secrets of its entity.
 struct Challenge<'a> {
     config: &'a MfaConfig,
     /// The enforcements that apply, with their names.
@@ -57,7 +57,9 @@ struct Challenge<'a> {
     secrets: MfaSecrets,
 }
 
-/// Ends a login at once if it needs no code or has one. Otherwise stores it as pending.
+/// Issues the token if the login needs no code, or has a valid one in its header.
+///
+/// A login that needs a code and has no header is stored as pending.
 pub(super) fn begin(request: &EngineRequest<'_>, login: Login, view: &mut MountView) -> HandlerResult {
     let config = view.identity().mfa_config()?;
     if config.enforcements.is_empty() {
@@ -83,7 +85,7 @@ pub(super) fn begin(request: &EngineRequest<'_>, login: Login, view: &mut MountV
     finish_login(request.original, request.mount, login, request.unsealed, view.txn)
 }
 
-/// Ends the pending login `id` if the codes satisfy all enforcements.
+/// Issues the token of the pending login `id` if the codes satisfy all enforcements.
 ///
 /// # Errors
 /// 400 if there is no such login. 403 for a wrong code, which is counted; the login stays pending.
@@ -191,7 +193,9 @@ fn resume<'a>(
 }
 
 impl<'a> Challenge<'a> {
-    /// Finds the enforcements of a login. Most logins have none, so the caller reads the secrets.
+    /// Finds the enforcements that apply to a login.
+    ///
+    /// Most logins have none, so `secrets` stays empty. The caller loads it if needed.
     fn new(
         config: &'a MfaConfig,
         mount: &MountEntry,
@@ -206,9 +210,10 @@ impl<'a> Challenge<'a> {
         Ok(Self { config, enforcements, entity_id, secrets: MfaSecrets::default() })
     }
 
-    /// Whether a new secret of a method can satisfy an enforcement.
+    /// Whether the entity may enrol in a method during this login, to satisfy `rule`.
     ///
-    /// It cannot if the entity has a secret that does. Otherwise a stolen password would be enough.
+    /// It may not if it has a secret for any method of `rule`. Otherwise a stolen password would be
+    /// enough to bypass that secret.
     fn may_enrol(&self, rule: &Enforcement, method_id: &str) -> bool {
         rule.method_ids.iter().any(|id| id == method_id)
             && self.config.methods.get(method_id).is_some_and(|method| method.self_enrollment)
@@ -254,9 +259,9 @@ impl<'a> Challenge<'a> {
         described
     }
 
-    /// Checks that each enforcement has a valid code. The caller must store the secrets in any case.
+    /// Checks that each enforcement has a valid code. The error is Vault's message for the client.
     ///
-    /// The error is the message for the client, in Vault's words.
+    /// The caller must save `secrets` also after an error, because they record used and wrong codes.
     fn check(
         &mut self,
         codes: &Codes,
@@ -327,7 +332,7 @@ fn header_codes(request: &Request) -> Codes {
     codes
 }
 
-/// The id of a pending login stands for its credentials, so only its hash is stored.
+/// Returns the hash of a pending login's id. The id is a credential, so it is not stored.
 fn record_name(id: &str) -> String {
     hex::encode(blake3::hash(id.as_bytes()).as_bytes())
 }

@@ -1,4 +1,6 @@
-//! Questions to the API server of Kubernetes.
+//! Client for the Kubernetes API server: reviews tokens, and reads service accounts and namespaces.
+//!
+//! The *reviewer* is the account with which the vault calls the API server.
 
 use std::{collections::BTreeMap, fmt, sync::Arc};
 
@@ -19,7 +21,7 @@ use crate::{
 
 /// The CA of the API server, in a pod. The kubelet replaces it and the token when they rotate.
 pub const LOCAL_CA: &str = "/var/run/secrets/kubernetes.io/serviceaccount/ca.crt";
-/// The check that fails if the API server gives no usable answer.
+/// Name of the failed check if the API server gives no usable answer.
 const API_SERVER: &str = "api_server";
 
 /// The API server of a mount.
@@ -30,12 +32,12 @@ pub struct ApiServer {
     http: Mutex<Option<(String, Arc<HttpClient>)>>,
 }
 
-/// A service account, as the API server has named it.
+/// A service account that the API server has identified.
 #[derive(Clone)]
 pub struct ServiceAccount {
     pub namespace: String,
     pub name: String,
-    /// It changes if the account is deleted and created again.
+    /// Unique id. It changes if the account is deleted and created again.
     pub uid: String,
 }
 
@@ -70,7 +72,7 @@ impl ApiServer {
         let path = "apis/authentication.k8s.io/v1/tokenreviews";
         let status = match self.call(path, Some(Bytes::from_owner(body)), jwt).await? {
             (200 | 201, mut review) => {
-                // The answer repeats the token.
+                // The response repeats the client's JWT in `spec`, so wipe it.
                 json::wipe(&mut review.get_mut("spec").into_iter());
                 review["status"].take()
             }
@@ -86,7 +88,8 @@ impl ApiServer {
                 status["error"].as_str().unwrap_or("the token is not valid"),
             ));
         }
-        // An authenticator that knows no audiences accepts every token, and names none.
+        // An authenticator without support for audiences ignores them, and returns none.
+        // So the response must confirm one of the requested audiences.
         let mut confirmed = status["audiences"].as_array().into_iter().flatten();
         if !audiences.is_empty() && !confirmed.any(|found| audiences.iter().any(|wanted| found == wanted)) {
             return Err(Failure::new("audience", format!("the token is not valid for {audiences:?}")));
@@ -204,7 +207,7 @@ impl Failure {
         Self { check, reason: reason.into() }
     }
 
-    /// Returns the error for the client: 503 if it should try again, or else `refusal` of the check.
+    /// Returns the error for the client: 503 if it should retry, otherwise `refusal(check)`.
     pub fn into_error(self, refusal: impl FnOnce(&str) -> ApiError) -> ApiError {
         match self.check {
             API_SERVER => ApiError::Busy(

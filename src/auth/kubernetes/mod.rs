@@ -74,8 +74,9 @@ struct LoginFields {
     jwt: SecretString,
 }
 
-/// The JWT of a login. It proves at a renewal that the service account still exists, if the vault
-/// may not read service accounts. A task deletes it.
+/// The JWT of a login, kept for renewals. A scheduled task deletes it after the token has expired.
+///
+/// If the vault may not read service accounts, a renewal reviews this JWT again.
 #[derive(Encode, Decode)]
 struct LoginJwt(SecretString);
 record!(LoginJwt);
@@ -142,7 +143,7 @@ impl AuthMethod for Kubernetes {
     }
 }
 
-/// Checks what needs no other server, and describes the questions to the API server.
+/// Loads the role and the configuration, and returns the preparation that calls the API server.
 fn ask_api_server(
     request: &EngineRequest<'_>,
     fields: LoginFields,
@@ -215,7 +216,7 @@ async fn check_renewal(
 fn login(request: &EngineRequest<'_>, fields: LoginFields, view: &mut MountView) -> HandlerResult {
     let role = login_role(&fields, view)?;
     let Admitted(account, mut metadata) = view.prepared()?;
-    // Annotations cannot replace these.
+    // Added last, so that an annotation cannot replace these keys.
     metadata.extend(
         [
             ("service_account_uid", account.uid.as_str()),
@@ -250,7 +251,7 @@ fn login_role(fields: &LoginFields, view: &mut MountView) -> Result<Role, ApiErr
         return Err(ApiError::invalid("missing jwt"));
     }
     role::find(&fields.role.to_lowercase(), view)?.ok_or_else(|| match fields.role.len() {
-        // A longer text could be a JWT in the wrong field.
+        // Repeat only a short name. A longer one could be a JWT in the wrong field.
         ..=64 => ApiError::invalid(format!("invalid role name {:?}", fields.role)),
         _ => ApiError::invalid("invalid role name"),
     })

@@ -26,7 +26,7 @@ pub struct Role {
     pub name: String,
     account_names: Vec<String>,
     namespaces: Vec<String>,
-    /// The text of a [`LabelSelector`], or an empty one.
+    /// A [`LabelSelector`] in JSON or YAML. Empty if the role has none.
     namespace_selector: String,
     audience: String,
     /// Whether the alias of a login is `namespace/name`, and not the UID.
@@ -100,7 +100,7 @@ impl LabelSelector {
 }
 
 impl Role {
-    /// Returns the audiences for the review of a token with these claims.
+    /// Returns the audiences for a TokenReview: that of the role, or else those in the token's `claims`.
     pub fn audiences(&self, claims: &Value) -> Vec<String> {
         match &claims["aud"] {
             _ if !self.audience.is_empty() => vec![self.audience.clone()],
@@ -133,7 +133,7 @@ impl Role {
     }
 }
 
-/// Returns the role with this name in lower case.
+/// Returns a role. `name` must be in lower case.
 pub fn find(name: &str, view: &mut MountView) -> Result<Option<Role>, ApiError> {
     if name.is_empty() || name.len() > MAX_NAME_BYTES { Ok(None) } else { view.get(&[ROLES, name]) }
 }

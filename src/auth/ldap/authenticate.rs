@@ -1,4 +1,4 @@
-//! Asks the directory about a user: who it is, whether the password is right, and its groups.
+//! Authenticates a user at the directory: finds the entry, checks the password, reads the groups.
 
 use std::collections::BTreeSet;
 
@@ -19,7 +19,7 @@ pub struct Credentials {
     pub password: SecretString,
 }
 
-/// What the directory says about credentials.
+/// The result of checking credentials at the directory.
 #[derive(Clone)]
 pub enum Verdict {
     Accepted(User),
@@ -34,9 +34,9 @@ pub enum Verdict {
 /// A user of the directory. All names are spelled as in the directory.
 #[derive(Clone)]
 pub struct User {
-    /// The first username of the entry. It does not depend on what the client has sent.
+    /// The canonical username: the first of the entry's usernames, whichever the client has sent.
     pub name: String,
-    /// The username of the entry that the client has sent.
+    /// The entry's username that matches the one that the client has sent.
     pub username: String,
     /// The name of the user's alias.
     pub alias: String,
@@ -92,7 +92,8 @@ impl Session<'_> {
         let Some((name, username)) = self.usernames(&entry, &places, sent) else {
             return Ok(refused(None, "userfilter", "the entry has another spelling of the username"));
         };
-        // Users can often edit attributes of their entries. That must not give them another's name.
+        // Users can often edit their own entries. The canonical username must find only this entry,
+        // or a user could take the name of another user.
         if fold(&name) != sent
             && !matches!(&self.find_users(&name, &places).await?[..], [only] if only.dn == entry.dn)
         {
@@ -133,7 +134,9 @@ impl Session<'_> {
         format!("{}={},{}", self.settings.userattr, ldap3::dn_escape(username), self.settings.userdn)
     }
 
-    /// The template of the filter for users. After a bind, it can only find the bound user.
+    /// Returns the template of the user filter.
+    ///
+    /// If the user binds first, it includes the default filter, so that it finds only that user.
     fn template(&self) -> String {
         match self.settings.userfilter.trim() {
             filter if filter.is_empty() || self.searches_first() => filter.to_owned(),
@@ -144,7 +147,7 @@ impl Session<'_> {
 
     /// Binds as a user. Returns the reason if the directory refuses the credentials.
     async fn bind_user(&mut self, name: &str, password: &str) -> Result<Option<String>, Unavailable> {
-        // A directory takes a bind without a name or a password as anonymous, and reports success.
+        // An empty name or password makes an anonymous bind, which succeeds (RFC 4513, section 5.1).
         if name.is_empty() || password.is_empty() {
             return Ok(Some("the name or the password is empty".to_owned()));
         }
@@ -185,8 +188,8 @@ impl Session<'_> {
         let (name, username) = match (all.first().copied(), meant) {
             (Some(_), Some(meant)) if self.has_direct_dn() => (meant, meant),
             (Some(first), Some(meant)) => (first, meant),
-            // The directory has countless Unicode spellings that `fold` does not know. With each,
-            // a client could try more passwords.
+            // The directory accepts Unicode spellings that `fold` does not unify. Each would have its
+            // own count of failed logins, which would bypass the lockout.
             _ if !sent.is_ascii() => return None,
             (Some(first), None) if self.searches_first() => (first, first),
             _ => (sent, sent),
@@ -239,7 +242,7 @@ impl Session<'_> {
         Ok(groups)
     }
 
-    /// A search of only the entry `base`.
+    /// Returns a search of the entry `base`, without the entries below it.
     fn search<'s>(&self, base: &'s str, filter: &'s [u8], attributes: &'s [&'s str]) -> Search<'s> {
         let dereference = self.settings.dereference();
         Search { base, subtree: false, dereference, filter, attributes, page_size: 0 }

@@ -47,7 +47,7 @@ pub fn number(tag: u8, value: u32) -> Element {
     element(tag, &[&value.to_be_bytes()[(value.leading_zeros() as usize - 1) / 8..]])
 }
 
-/// Returns how many more bytes the length has that begins with the byte `first`.
+/// Returns the number of length bytes that follow the first length byte, `first`.
 pub fn more_length_bytes(first: u8) -> Result<usize, Malformed> {
     match first {
         0..=0x7f => Ok(0),

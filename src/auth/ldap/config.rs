@@ -38,7 +38,7 @@ macro_rules! settings {
             $($(#[doc = $help])+ $name: Option<$type>,)+
         }
 
-        /// The settings that are no secrets and no durations.
+        /// All settings except secrets and durations.
         #[derive(Clone, Encode, Decode)]
         pub struct Settings {
             $($(#[doc = $help])+ pub $name: $type,)+
@@ -224,7 +224,7 @@ impl Config {
 }
 
 impl Settings {
-    /// The number of `dereference_aliases` in a search.
+    /// Returns `dereference_aliases` as the value of `derefAliases` in a search request.
     pub fn dereference(&self) -> u32 {
         (0..).zip(DEREFERENCE).find(|(_, name)| *name == self.dereference_aliases).map_or(0, |(at, _)| at)
     }

@@ -14,7 +14,7 @@ use tokio_rustls::TlsConnector;
 
 use super::ber::{self, BOOLEAN, ENUMERATED, Element, INTEGER, Malformed, OCTETS, Reader, SEQUENCE, SET};
 
-/// Limit of all responses on one connection.
+/// Maximum total size of the responses on one connection.
 const MAX_RECEIVED_BYTES: usize = 4 << 20;
 
 const BIND_REQUEST: u8 = 0x60;
@@ -29,13 +29,13 @@ const MODIFY_RESPONSE: u8 = 0x67;
 const EXTENDED_REQUEST: u8 = 0x77;
 const EXTENDED_RESPONSE: u8 = 0x78;
 const CONTROLS: u8 = 0xa0;
-/// The tag of the first optional field of a sequence. The others follow.
+/// The context-specific tag `[0]`. Add `n` for the tag `[n]`.
 const FIELD: u8 = 0x80;
 
 const START_TLS: &str = "1.3.6.1.4.1.1466.20037";
-/// RFC 3062.
+/// OID of the Password Modify operation (RFC 3062).
 const PASSWORD_MODIFY: &str = "1.3.6.1.4.1.4203.1.11.1";
-/// RFC 2696.
+/// OID of the control for paged results (RFC 2696).
 const PAGED_RESULTS: &str = "1.2.840.113556.1.4.319";
 
 const NO_SUCH_OBJECT: u32 = 32;
@@ -265,7 +265,7 @@ impl Connection {
         self.call(request, MODIFY_RESPONSE).await.map_err(|error| error.without(new))
     }
 
-    /// Ends the session. An error does not matter, because all responses are there.
+    /// Closes the connection. Ignores errors, because all responses have arrived.
     pub async fn close(mut self) {
         if self.send(&[UNBIND_REQUEST, 0], &[]).await.is_ok() {
             self.stream.shutdown().await.ok();
@@ -320,7 +320,7 @@ fn check_result(content: &[u8]) -> Result<(), Error> {
     }
 }
 
-/// Encodes the controls that ask for the page at `cookie`. There are none for the size 0.
+/// Encodes the control that requests the page at `cookie`. Empty if `size` is 0 (no paging).
 fn page_control(size: u32, cookie: &[u8]) -> Element {
     if size == 0 {
         return Element::default();

@@ -1,4 +1,4 @@
-//! The servers of a mount: which one is asked, for how long, and with which account.
+//! The LDAP servers of a mount: failover between them, time limits, and the account for searches.
 
 use std::{
     collections::HashMap,
@@ -18,7 +18,7 @@ use super::{
 };
 use crate::{framework::MountView, logical::ApiError, state::Cacheable};
 
-/// The time that all servers together have for one question.
+/// Time limit of one [`Question`], for all servers together.
 const TOTAL_TIME: Duration = Duration::from_secs(30);
 /// How long a question waits for a free connection.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -26,7 +26,7 @@ const MAX_CONNECTIONS: usize = 32;
 /// For this time after a failure, a server is asked last.
 const AVOID_FOR: Duration = Duration::from_secs(60);
 
-/// The reason why there is no answer. It is for operators, and has no secrets.
+/// Why no server gave a usable answer. The text is for operators, and has no secrets.
 #[derive(Clone)]
 pub struct Unavailable {
     /// The step that failed, named by its setting.
@@ -40,7 +40,7 @@ impl Unavailable {
     }
 }
 
-/// A conversation with one server.
+/// An operation that uses one connection to a server: a login, or a rotation of the password.
 pub trait Question: Sync {
     type Answer: Send;
 
@@ -59,7 +59,7 @@ pub struct Directory {
     connections: Semaphore,
     /// The time of the last failure, by URL.
     failures: Mutex<HashMap<String, Instant>>,
-    /// Lets one request at a time send the pending password.
+    /// Held during a rotation, so that only one request at a time changes the password.
     pub rotation: tokio::sync::Mutex<()>,
 }
 

@@ -50,7 +50,7 @@ struct GroupsField {
     groups: Vec<String>,
 }
 
-/// What a user or a group gets. A group has no groups.
+/// The stored policies and additional groups of a user, or the policies of a group.
 #[derive(Default, Encode, Decode)]
 struct Mapping {
     policies: Vec<String>,
@@ -79,12 +79,14 @@ impl Grants {
     }
 }
 
-/// Whether case matters depends on the configuration, so other spellings are aliases.
+/// Returns the name under which a mapping is stored.
+///
+/// It depends on `case_sensitive_names`, so it needs a view and cannot be a `canonical_name`.
 fn stored_name(name: &str, view: &mut MountView) -> Result<Option<String>, ApiError> {
     Ok(Some(Config::load(view)?.settings.stored_name(name)))
 }
 
-/// The path of the record, which is that of the request.
+/// Returns the path of the record, which equals the path of the request.
 fn path<'a>(request: &EngineRequest<'a>) -> Vec<&'a str> {
     request.path.split_terminator('/').collect()
 }

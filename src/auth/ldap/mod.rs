@@ -74,7 +74,7 @@ struct LoginFields {
     password: SecretString,
 }
 
-/// The password of a user's last login. A renewal binds with it, so that the directory decides.
+/// The password of a user's last login. A renewal binds with it to check that it is still valid.
 #[derive(Encode, Decode)]
 struct StoredPassword {
     password: SecretString,
@@ -133,7 +133,7 @@ impl AuthMethod for Ldap {
         let directory = Directory::load(view)?;
         let (params, groups) = token_params(&user, &directory, view)?;
         renew_groups(request, token, &groups, view)?;
-        // The user has left these groups even if the token is not renewed.
+        // Commit the changes of the groups even if the renewal is refused below.
         view.keep_writes();
         let renewed = params.renewed_with_same_policies(token)?;
         store_password(name, &stored.password, &params, request, view)?;
@@ -177,7 +177,7 @@ fn login(request: &EngineRequest<'_>, fields: LoginFields, view: &mut MountView)
                 return Err(invalid_credentials());
             }
             let first = fold(name.as_deref().unwrap_or(sent));
-            // A user can have several usernames. The first one has the failures of all.
+            // A user can have several usernames. Count the failure for the canonical one, too.
             for name in BTreeSet::from([sent, first.as_str()]) {
                 let failed_logins = FailedLogins::load(name, true, request.lockout, view)?;
                 failed_logins.add(view)?;
@@ -234,7 +234,8 @@ fn ask(
     view.prepare(|view| {
         let directory = Directory::load(view)?;
         let credentials = Credentials { username: name.to_owned(), password: password.clone() };
-        // A failure is a result, too. It does not count if a rotation has changed `bindpass` meanwhile.
+        // Return a failure inside `Ok`. The preparation then runs again if a rotation has changed
+        // `bindpass` meanwhile.
         Ok(Preparation::new(
             async move { Ok(directory.ask(&directory.config.settings.url, &credentials).await) },
         ))

@@ -4,7 +4,7 @@ use bytes::BytesMut;
 use ldap3::asn1::{ASNTag, write::encode_into};
 
 const MAX_FILTER_BYTES: usize = 8_192;
-/// The parser of filters recurses, so their depth is limited.
+/// Maximum nesting of a filter. The parser recurses, so a deep filter could overflow the stack.
 const MAX_FILTER_DEPTH: usize = 12;
 
 /// Converts a username to the form in which all its usual spellings are equal.
@@ -28,7 +28,7 @@ pub fn fold(name: &str) -> String {
 
 /// Replaces the variables of a template, such as `{{.Username}}`, with their escaped values.
 ///
-/// The result is in parentheses. The error names an action that is no such variable.
+/// The result is in parentheses. Any other `{{...}}` is an error.
 pub fn render(template: &str, variables: &[(&str, &str)]) -> Result<String, String> {
     let mut parts = template.trim().split("{{");
     let mut filter = parts.next().unwrap_or_default().to_owned();
@@ -61,7 +61,7 @@ pub fn encode_filter(filter: &str) -> Result<Vec<u8>, String> {
     Ok(bytes.to_vec())
 }
 
-/// A place where a filter compares the username, such as `(mail={{.Username}}@example.org)`.
+/// An attribute that a filter compares with the username, such as `(mail={{.Username}}@example.org)`.
 pub struct NameAttribute {
     pub attribute: String,
     prefix: String,
@@ -69,10 +69,10 @@ pub struct NameAttribute {
 }
 
 impl NameAttribute {
-    /// Stands for the username in the argument of [`all_in`](Self::all_in).
+    /// Placeholder for the username in the argument of [`all_in`](Self::all_in).
     pub const MARK: &str = "\u{1}";
 
-    /// Finds all such places in a filter.
+    /// Finds all such comparisons in a filter.
     pub fn all_in(filter: &str) -> Vec<Self> {
         let parse = |item: &str| {
             let (attribute, value) = item.split_once('=')?;

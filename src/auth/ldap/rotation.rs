@@ -20,9 +20,9 @@ use crate::{
     state::Preparation,
 };
 
-/// The task that ends a rotation whose request has not ended it.
+/// Name of the task that completes an interrupted rotation.
 pub const TASK: &str = "rotation";
-/// The task runs when the request can no longer be at work.
+/// Delay of the task. It is longer than the time limit of the request's calls to the directory.
 const TASK_DELAY_MS: u64 = 60_000;
 
 pub fn rotate_root(request: &EngineRequest<'_>, _: NoFields, view: &mut MountView) -> HandlerResult {
@@ -62,7 +62,7 @@ fn finish(mut config: Config, rotation: Rotation, view: &mut MountView) -> Resul
             let settings = &directory.config.settings;
             let urls = if settings.rotation_url.is_empty() { &settings.url } else { &settings.rotation_url };
             let _alone = directory.rotation.lock().await;
-            // A failure is a result, too. It does not count if another rotation has ended meanwhile.
+            // Return a failure inside `Ok`. It is then discarded if another rotation has ended meanwhile.
             Ok(directory.ask(urls, &rotation).await)
         }))
     })?;
@@ -80,7 +80,7 @@ fn finish(mut config: Config, rotation: Rotation, view: &mut MountView) -> Resul
 
 /// Asks whether the directory has the pending password.
 struct Rotation {
-    /// Whether to set the password if not.
+    /// Whether to set the pending password if the directory does not have it.
     may_change: bool,
 }
 
@@ -95,7 +95,7 @@ impl Question for Rotation {
         Box::pin(async move {
             let Some(new) = &config.pending_bindpass else { return Ok(false) };
             let (name, old, new) = (&config.settings.binddn, config.bindpass.expose(), new.expose());
-            // The new one comes first, because Active Directory accepts an old password for a while.
+            // Try the new password first, because Active Directory accepts an old password for a while.
             match connection.bind(name, new).await {
                 Ok(()) => return Ok(true),
                 Err(error) if !error.is_bad_credentials() => return Err(account_refused(error)),

@@ -30,12 +30,12 @@ use crate::{
 pub const KEYS: &str = "key";
 /// The key that always exists. Its record is written when it is first needed.
 const DEFAULT: &str = "default";
-/// Default of all periods.
+/// Default of `rotation_period`, `verification_ttl` and the `ttl` of roles.
 pub const DAY_S: u64 = 86_400;
-/// Number of retired versions at which a key refuses rotations that are not scheduled.
+/// Limit of retired versions. At this number, a key refuses manual rotations.
 const MAX_RETIRED: usize = 100;
 
-/// What clients can set.
+/// The settings of a key that clients can change.
 #[derive(Clone, Encode, Decode)]
 pub struct Settings {
     pub algorithm: JwtAlgorithm,
@@ -157,7 +157,7 @@ impl NamedKey {
         Ok(Self { settings, roles, current, next, rotated_ms: view.now_ms(), retired })
     }
 
-    /// Returns a key to change it. The key `default` is generated if it has no record yet.
+    /// Loads a key for an update. The key `default` is generated if it has no record yet.
     pub fn load(name: &str, client: &str, view: &mut MountView) -> Result<Option<Self>, ApiError> {
         match view.get::<Self>(&[OIDC, KEYS, name])? {
             None if name == DEFAULT => Self::generate(name, Settings::initial(name), client, view).map(Some),
@@ -182,7 +182,7 @@ impl NamedKey {
         self.rotated_ms.saturating_add(self.settings.rotation_period_s.saturating_mul(1_000))
     }
 
-    /// Retires the current version for `ttl_s`, and continues with two others.
+    /// Replaces the current and the next version. The old current one stays published for `ttl_s`.
     fn replace_versions(&mut self, [current, next]: [StoredVersion; 2], ttl_s: u64, now_ms: u64) {
         let version = std::mem::replace(&mut self.current, current).without_secrets();
         let expires_ms = now_ms.saturating_add(ttl_s.saturating_mul(1_000));
@@ -226,7 +226,7 @@ fn generate<const N: usize>(
 ) -> Result<[StoredVersion; N], ApiError> {
     let now_ms = view.now_ms();
     view.prepare(|view| {
-        // The result is only for this key, as it is now.
+        // This read makes the result depend on the key: it is discarded if the key changes.
         let is_new = find(name, view)?.is_none();
         let one = move |_| Ok(StoredVersion::generate(algorithm.key_type(), 0, now_ms)?);
         let all = move || (0..N).map(one).collect::<Result<Vec<StoredVersion>, ApiError>>();
@@ -247,7 +247,7 @@ fn report_rotation(name: &str, trigger: &'static str, view: &mut MountView) {
     });
 }
 
-/// Returns a key that has a record.
+/// Returns a stored key. `None` also for `default` before its first use.
 pub fn find(name: &str, view: &mut MountView) -> Result<Option<Arc<CachedKey>>, ApiError> {
     view.cached(&[OIDC, KEYS, name])
 }

@@ -32,7 +32,7 @@ use crate::{
 const OIDC: &str = "oidc";
 const CONFIG: [&str; 2] = [OIDC, "config"];
 
-/// The paths of Vault's OIDC provider.
+/// The paths of Vault's OIDC provider, which is not supported.
 const PROVIDER_PATHS: [&str; 4] = ["oidc/provider/*", "oidc/client/*", "oidc/scope/*", "oidc/assignment/*"];
 
 pub(super) fn routes() -> Vec<EngineRoute> {
@@ -150,7 +150,7 @@ fn provider(_: &EngineRequest<'_>, _: AnyFields, _: &mut MountView) -> HandlerRe
     ))
 }
 
-/// Responds with a document that has none of Vault's standard fields.
+/// Responds with plain JSON, without Vault's envelope (`data`, `request_id` and so on).
 fn raw(document: &Value) -> HandlerResult {
     Ok(ResponseBody::Raw(document.to_string()))
 }

@@ -24,7 +24,7 @@ use crate::{
 /// The folder of the roles.
 pub const ROLES: &str = "role";
 
-/// The record of a role. The record of its key has its name and its `ttl_s`, too.
+/// The record of a role. The record of its key also lists the role's name and `ttl_s`.
 #[derive(Default, Encode, Decode)]
 pub struct Role {
     pub key: String,

@@ -22,7 +22,7 @@ enum Kind {
 
 /// Checks that a template gives an object without reserved claims.
 pub fn check(template: &str) -> Result<(), ApiError> {
-    // These values have quotes, so a template within a JSON string is refused.
+    // The sample values have quotes, so `{{...}}` inside a JSON string gives invalid JSON.
     let claims = render(template, |_, kind| match kind {
         Kind::Text => json!(""),
         Kind::List => json!(["a"]),
@@ -49,7 +49,7 @@ pub fn claims(template: &str, identity: &Identity, now_s: u64) -> Result<Map<Str
         (_, Kind::List) => Value::Null,
         (_, Kind::Map) => json!({}),
     })?;
-    // The name of a claim can come from a value.
+    // `check` cannot see names of claims that come from the identity, so filter them here.
     claims.retain(|name, _| !RESERVED.contains(&name.as_str()));
     Ok(claims)
 }

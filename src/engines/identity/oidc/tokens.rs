@@ -1,4 +1,4 @@
-//! Issues and checks identity tokens. Both only read, so every node does it.
+//! Issues and checks identity tokens. Both only read, so they run on every node.
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use keystead_keys::{SLOW_STACK_BYTES, Version, parse_id};
@@ -32,7 +32,7 @@ pub fn issue(request: &EngineRequest<'_>, _: NoFields, view: &mut MountView) -> 
     view.prepared()
 }
 
-/// Builds the claims, and describes the work that signs them.
+/// Builds the claims, and returns the preparation that signs them.
 fn signing(request: &EngineRequest<'_>, view: &mut MountView) -> Result<Preparation, ApiError> {
     let name = request.param("name");
     let role =
