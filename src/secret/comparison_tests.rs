@@ -58,7 +58,7 @@ without_debug!(crate::seal::Share, crate::seal::SharePoint, crate::seal::InitOut
 const SECRET: [&str; 9] =
     ["mac", "tag", "token", "proof", "challenge", "hmac", "secret", "nonce", "expose()"];
 /// Public fields of records whose variable is named like a secret.
-const PUBLIC_FIELDS: [&str; 2] = ["token_type", "meta"];
+const PUBLIC_FIELDS: [&str; 3] = ["token_type", "meta", "entity_id"];
 /// Operands with such names that are public.
 const PUBLIC: [&str; 4] = [
     "tag.key_term",

@@ -121,10 +121,10 @@ impl ConfigFields {
         let sources =
             [has_discovery, has_pairs, !self.jwks_url.is_empty(), !self.jwt_validation_pubkeys.is_empty()];
         let has_client = !self.oidc_client_id.is_empty();
-        let has_secret = self.oidc_client_secret.as_ref().is_some_and(|secret| !secret.is_empty());
+        let is_confidential = self.oidc_client_secret.as_ref().is_some_and(|secret| !secret.is_empty());
         Some(if sources.into_iter().filter(|is_set| *is_set).count() != 1 {
             "exactly one of 'jwt_validation_pubkeys', 'jwks_url', 'jwks_pairs' or 'oidc_discovery_url' must be set"
-        } else if has_client != has_secret {
+        } else if has_client != is_confidential {
             "both 'oidc_client_id' and 'oidc_client_secret' must be set for OIDC"
         } else if has_client && !has_discovery {
             "'oidc_discovery_url' must be set for OIDC"

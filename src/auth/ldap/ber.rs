@@ -84,8 +84,8 @@ impl<'a> Reader<'a> {
 
     /// Returns the content of the next element, which must have the tag `expected`.
     pub fn take(&mut self, expected: u8) -> Result<&'a [u8], Malformed> {
-        let (tag, content) = self.any()?;
-        if tag == expected { Ok(content) } else { Err(Malformed) }
+        let (found, content) = self.any()?;
+        if found == expected { Ok(content) } else { Err(Malformed) }
     }
 
     /// Reads an octet string that is UTF-8.

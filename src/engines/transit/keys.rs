@@ -309,7 +309,7 @@ fn describe(key: &Key, context: &[u8], max_bytes: usize, view: &mut MountView) -
     ];
     data.extend(optional.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))));
     let mut warnings = Vec::new();
-    if key_type != KeyType::Hmac {
+    if !matches!(key_type, KeyType::Hmac) {
         let versions = store::versions(key, key.usable_versions(), view)?;
         let described =
             wiping_stack::<SLOW_STACK_BYTES, _>(|| describe_versions(key, &versions, context, max_bytes))?;
