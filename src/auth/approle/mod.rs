@@ -14,8 +14,8 @@ use serde::Deserialize;
 use self::{role::Role, secret_id::SecretId};
 use crate::{
     framework::{
-        Access, AuthMethod, Description, Engine, EngineRequest, Login, MountView, lockout::FailedLogins,
-        login_response, reads, route, writes,
+        Access, AuthMethod, Description, Engine, EngineRequest, Login, LoginLog, MountView,
+        lockout::FailedLogins, login_response, reads, route, writes,
     },
     logical::{
         ApiError, HandlerResult,
@@ -160,20 +160,30 @@ fn login(request: &EngineRequest<'_>, fields: LoginFields, view: &mut MountView)
     // same.
     let role = Role::by_role_id(role_id, request, view)?.unwrap_or_else(|| Role::new(""));
     let address = request.original.client_address.as_str();
+    let logged = |check: &'static str, error: ApiError| {
+        LoginLog::new(request).failed(
+            &role.name,
+            if role.name.is_empty() { "role_id" } else { check },
+            &error,
+        );
+        error
+    };
     let mut token = role.token.token_request(&role.name, request);
     if role.bind_secret_id {
         let secret = fields.secret_id.as_ref().map_or("", |secret| secret.expose().trim());
-        let secret_id = check_secret_id(&role, secret, request, view)?;
+        let secret_id =
+            check_secret_id(&role, secret, request, view).map_err(|error| logged("secret_id", error))?;
         token.meta = secret_id.metadata;
         if !secret_id.token_cidrs.is_empty() {
             token.bound_cidrs = without_host_masks(&secret_id.token_cidrs);
         }
     }
     if !matches_cidrs(&role.secret_id_bound_cidrs, address) {
-        return Err(ApiError::invalid("source address unauthorized by CIDR restrictions on the role"));
+        let error = ApiError::invalid("source address unauthorized by CIDR restrictions on the role");
+        return Err(logged("secret_id_bound_cidrs", error));
     }
     if !matches_cidrs(&role.token.bound_cidrs, address) {
-        return Err(ApiError::PermissionDenied);
+        return Err(logged("token_bound_cidrs", ApiError::PermissionDenied));
     }
     token.meta.insert("role_name".to_owned(), role.name);
     let alias_metadata = token.meta.clone();

@@ -26,7 +26,7 @@ use x509_parser::prelude::{CertificateRevocationList, FromDer, X509Certificate};
 use self::role::{Role, common_name, extension_texts};
 use crate::{
     framework::{
-        Access, AuthMethod, Description, Engine, EngineRequest, Login, MountView, list_response,
+        Access, AuthMethod, Description, Engine, EngineRequest, Login, LoginLog, MountView, list_response,
         login_response, reads, route, writes,
     },
     logical::{
@@ -333,8 +333,14 @@ fn login(request: &EngineRequest<'_>, fields: LoginFields, view: &mut MountView)
     let der = sent
         .first()
         .ok_or_else(|| ApiError::invalid("invalid certificate or no client certificate supplied"))?;
-    let role = matching_role(&fields.name, &sent, view)?;
+    let role = matching_role(&fields.name, &sent, view);
+    let role = role.inspect_err(|error| LoginLog::new(request).failed("", "certificate", error))?;
     if !matches_cidrs(&role.token.bound_cidrs, &request.original.client_address) {
+        LoginLog::new(request).failed(
+            &role.name,
+            "token_bound_cidrs",
+            "the client's address is not in the list",
+        );
         return Err(ApiError::PermissionDenied);
     }
     let mut token = role.token.token_request(&role.name, request);

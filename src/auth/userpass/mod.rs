@@ -15,8 +15,8 @@ use serde_json::Map;
 
 use crate::{
     framework::{
-        Access, AuthMethod, Description, Engine, EngineRequest, Login, MountView, TokenFields, TokenParams,
-        list_response,
+        Access, AuthMethod, Description, Engine, EngineRequest, Login, LoginLog, MountView, TokenFields,
+        TokenParams, list_response,
         lockout::{self, FailedLogins},
         login_response, reads, route, writes,
     },
@@ -184,7 +184,20 @@ fn login(request: &EngineRequest<'_>, _: LoginFields, view: &mut MountView) -> H
     // not log in.
     let is_locked = failed_logins.is_locked(view.now_ms());
     let is_admitted = |user: &User| matches_cidrs(&user.token.bound_cidrs, &request.original.client_address);
-    let Some(user) = user.filter(|user| password_matches && !is_locked && is_admitted(user)) else {
+    let failure = match &user {
+        None => Some(("username", "no user has this name")),
+        Some(_) if is_locked => Some(("lockout", "the user is locked out")),
+        Some(_) if !password_matches => Some(("password", "the password is wrong")),
+        Some(user) if !is_admitted(user) => {
+            Some(("token_bound_cidrs", "the client's address is not in the list"))
+        }
+        Some(_) => None,
+    };
+    if let Some((check, reason)) = failure {
+        // An unknown name can be a password in the wrong field.
+        LoginLog::new(request).failed(if user.is_some() { name } else { "" }, check, reason);
+    }
+    let Some(user) = user.filter(|_| failure.is_none()) else {
         failed_logins.add(view)?;
         // The login fails, but the count must be written.
         view.keep_writes();
