@@ -123,6 +123,11 @@ async fn changes_reach_existing_tokens_on_every_node() {
     let (token, id) = login(&root, "a", json!({})).await;
     let entity = format!("identity/entity/id/{id}");
     post(&root, &entity, json!({ "name": "ana", "policies": "own", "metadata": { "team": "blue" } })).await;
+    let question = json!({ "token": token, "path": "secret/data/ana/blue", "capability": "read" });
+    assert_eq!(
+        post(&root, "sys/policies/explain", question).await["data"]["identity_policies"],
+        json!(["own"])
+    );
     let mut tokens = vec![token.clone()];
     for kind in ["service", "batch"] {
         let child =

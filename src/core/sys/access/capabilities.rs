@@ -10,6 +10,7 @@ use crate::{
     core::pipeline::{
         Access, Call, Caller, Route, canonical, engine_requests::engine_access, reads, route, routes,
     },
+    identity::Store,
     logical::{
         ApiError, HandlerResult,
         Operation::{self, Read, Update},
@@ -242,7 +243,10 @@ fn explain(
         "rule": decision.pattern,
         "sources": sources,
     });
-    let Value::Object(data) = data else { return Err(ApiError::NotFound) };
+    let mut data = json::into_object(data);
+    if let Some(identity) = Store::with_cache(txn, &unsealed.parsed).identity_of(&record)? {
+        data.insert("identity_policies".to_owned(), identity.policies().into());
+    }
     Ok(ResponseBody::data(data))
 }
 
