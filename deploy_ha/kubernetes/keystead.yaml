@@ -94,6 +94,35 @@ data:
 
 ---
 # Source: keystead/templates/serviceaccount.yaml
+# The auth method kubernetes reviews tokens, reads the labels of namespaces for selectors, and
+# checks at a renewal that the service account still exists.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: keystead-keystead-auth
+  labels:
+    app.kubernetes.io/name: keystead
+    app.kubernetes.io/instance: keystead
+    component: server
+rules:
+  - { apiGroups: [authentication.k8s.io], resources: [tokenreviews], verbs: [create] }
+  - { apiGroups: [""], resources: [namespaces, serviceaccounts], verbs: [get] }
+---
+# Source: keystead/templates/serviceaccount.yaml
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: keystead-keystead-auth
+  labels:
+    app.kubernetes.io/name: keystead
+    app.kubernetes.io/instance: keystead
+    component: server
+roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: keystead-keystead-auth }
+subjects:
+  - { kind: ServiceAccount, name: keystead, namespace: keystead }
+
+---
+# Source: keystead/templates/serviceaccount.yaml
 # With `service_registration "kubernetes"`, a node labels its pod with its state.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
@@ -126,7 +155,6 @@ metadata:
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: keystead-pod-labels }
 subjects:
   - { kind: ServiceAccount, name: keystead }
-
 ---
 # Source: keystead/templates/services.yaml
 # Host names of the pods, also of those that are sealed.
