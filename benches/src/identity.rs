@@ -20,6 +20,7 @@ const NAME: &str = "identity/entities";
 /// Default number of entities.
 const MANY_ENTITIES: usize = 100_000;
 const GROUPS: usize = 50;
+const CONNECTIONS: usize = 64;
 /// Number of measurements with each token.
 const TURNS: u32 = 5;
 
@@ -40,12 +41,18 @@ pub async fn all(args: &Args, report: &mut Report) -> Result<()> {
     let mut rates = [Vec::new(), Vec::new()];
     for _ in 0..TURNS {
         for (token, rates) in tokens.iter().zip(&mut rates) {
-            let requests =
-                Arc::new(vec![Request::new("GET", "secret/data/a", Some(token), "", "of the test")]);
+            // Each connection needs a request of its own.
+            let requests = (0..CONNECTIONS)
+                .map(|_| Request::new("GET", "secret/data/a", Some(token), "", "of the test"));
+            let requests = Arc::new(requests.collect());
             let target =
                 Target { address: cluster.at(leader).api(), tls: client_tls(&cluster), pids: Vec::new() };
-            let plan =
-                Plan { requests, connections: 64, until: Until::Elapsed(args.window / TURNS), settle: false };
+            let plan = Plan {
+                requests,
+                connections: CONNECTIONS,
+                until: Until::Elapsed(args.window / TURNS),
+                settle: false,
+            };
             rates.push(load::run(target, plan).await?.per_second);
         }
     }
