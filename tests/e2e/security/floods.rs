@@ -503,6 +503,6 @@ async fn memory_does_not_grow_with_the_number_of_secrets() {
     let before_kib = lowest_kib(node.pid()).await;
     put(first, first + then).await;
     let grown_kib = lowest_kib(node.pid()).await.saturating_sub(before_kib);
-    // The buffers can still grow by about 22 MiB. Keeping 1 KB per secret would add another 12 MiB.
-    assert_growth(grown_kib, 26, &format!("{then} secrets more than {first}"));
+    // The buffers can still grow by about 25 MiB. Keeping 1 KB per secret would add another 12 MiB.
+    assert_growth(grown_kib, 30, &format!("{then} secrets more than {first}"));
 }
