@@ -40,7 +40,7 @@ impl Client {
         Ok(Client { session, transit_mount, context: None, _renewal: Arc::new(renewal) })
     }
 
-    /// Returns a clone whose operations on keys and secrets have `context` in the audit log.
+    /// Returns a clone of the client. The audit log records `context` with its key and KV requests.
     #[must_use]
     pub fn with_context(&self, context: OperationContext) -> Client {
         Client { context: Some(Arc::new(context)), ..self.clone() }

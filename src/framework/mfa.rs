@@ -35,7 +35,7 @@ const WARNING: &str = "A login request was issued that is subject to MFA validat
 /// The codes that a client has sent, by the id or name of their method.
 pub type Codes = BTreeMap<String, Vec<SecretString>>;
 
-/// A login whose credentials were accepted, and that waits for a code.
+/// A login that has passed its auth method and waits for an MFA code.
 #[derive(Encode, Decode)]
 struct Pending {
     login: Login,

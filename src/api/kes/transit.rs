@@ -213,7 +213,7 @@ impl Backend for KesApi {
 
     async fn list(&self, call: Call, _: Listing) -> KesResult<Vec<String>> {
         let mut names = self.run(call, Map::new()).await?.strings("keys");
-        // Transit permits more names, whose keys a client of KES could not use.
+        // A KES client cannot use a key with a name that KES forbids, so the list omits it.
         names.retain(|name| is_valid_name(name));
         Ok(names)
     }

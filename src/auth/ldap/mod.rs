@@ -205,7 +205,7 @@ fn login(request: &EngineRequest<'_>, fields: LoginFields, view: &mut MountView)
     login_response(request, Login { alias: user.alias, alias_metadata, groups, token }, view)
 }
 
-/// The response to an unknown user, a wrong password, and a user who is locked out.
+/// Returns the one error for an unknown user, a wrong password and a lockout.
 fn invalid_credentials() -> ApiError {
     ApiError::invalid("invalid credentials")
 }

@@ -18,7 +18,7 @@ use crate::{
 pub struct CsrFields {
     /// Version of the key. The default is the latest one.
     version: i64,
-    /// A certificate request in PEM whose subject and extensions are copied.
+    /// Template in PEM: the new certificate request gets its subject and extensions.
     csr: String,
 }
 

@@ -61,7 +61,7 @@ impl Migration<'_, '_> {
     }
 
     /// Copies the mounts of auth methods, and reports those that cannot be copied.
-    /// Returns the type and the path of each whose roles can be copied.
+    /// Returns the type and the path of each auth mount that is ready for its roles.
     pub async fn copy_auth_mounts(&self) -> Result<Vec<(String, String)>, RequestError> {
         let (mounts_row, mut copied) = (self.add_row("auth methods", "sys/auth/"), Vec::new());
         for mount in self.mounts("sys/auth", "auth/").await? {

@@ -1,4 +1,4 @@
-//! The login at a provider whose answers the tests decide.
+//! OIDC logins at a mock provider. Each test sets the answers of that provider.
 
 use aws_lc_rs::digest::{SHA256, digest};
 use futures_util::future::join_all;

@@ -267,7 +267,7 @@ async fn dead_provider_delays_only_the_logins_that_need_it() {
 }
 
 #[tokio::test]
-async fn concurrent_writes_and_logins_succeed_and_quotas_count_the_default_role() {
+async fn concurrent_logins_succeed_within_the_role_quota() {
     let signer = Signer::new("ES256", "key");
     let provider = Provider::start(&[&signer]).await;
     let cluster = ready_cluster().await;
