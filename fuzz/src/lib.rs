@@ -72,8 +72,8 @@ pub fn run(target: Target, samples: Vec<Vec<u8>>, bounds: Bounds, property: impl
     eprintln!("{} inputs", ran.load(Ordering::Relaxed));
 }
 
-/// Runs the property and checks its memory and CPU time.
-fn within(bounds: Bounds, input: &[u8], property: &impl Fn(&[u8])) {
+/// Runs the property on one input, and checks its memory and CPU time.
+pub fn within(bounds: Bounds, input: &[u8], property: &impl Fn(&[u8])) {
     let before = cpu_time();
     let ran = Cell::new(false);
     let used = allocation_counter::measure(|| {

@@ -1,8 +1,13 @@
 //! Certificate requests (RFC 2986) and certificate chains of a version.
 
+use std::fmt::Display;
+
 use x509_cert::{
     Certificate,
-    der::{self, Any, Decode, Encode, asn1::BitString},
+    der::{
+        self, Any, Decode, DecodeOwned, Encode, Reader, SliceReader, Tagged,
+        asn1::{AnyRef, BitString},
+    },
     ext::pkix::BasicConstraints,
     request::{self, CertReq, CertReqInfo},
     spki::{AlgorithmIdentifierOwned, SubjectPublicKeyInfoOwned},
@@ -15,6 +20,11 @@ use crate::{
     public_key::{algorithm_identifier, oid},
     signature::sign_with_version,
 };
+
+/// Maximum nesting of values. A certificate with the parameters of RSA-PSS has eight levels.
+const MAX_DEPTH: usize = 16;
+/// Maximum number of elements in one sequence or set. `der` sorts a set in quadratic time.
+const MAX_ELEMENTS: usize = 64;
 
 /// Returns a certificate request in PEM, for the version that [`Key::version_to_certify`] has named.
 ///
@@ -71,11 +81,11 @@ impl Version {
 
 /// Checks that the certificate chain of a version fits its public key.
 pub(crate) fn check_chain(version: &StoredVersion) -> Result<(), Error> {
-    let malformed = |error: der::Error| {
+    fn malformed(error: impl Display) -> Error {
         Error::Invalid(format!("failed to parse certificate in certificate chain: {error}"))
-    };
+    }
     for (position, der) in version.certificate_chain.iter().enumerate() {
-        let certificate = Certificate::from_der(der).map_err(malformed)?.tbs_certificate;
+        let certificate = decode::<Certificate>(der).map_err(malformed)?.tbs_certificate;
         let is_ca =
             certificate.get::<BasicConstraints>().map_err(malformed)?.map(|(_, constraints)| constraints.ca);
         if position > 0 {
@@ -99,10 +109,42 @@ fn parse_request(pem: &str) -> Result<CertReqInfo, Error> {
     let blocks = decode_pem(pem).unwrap_or_default();
     let (_, der) =
         blocks.first().ok_or_else(|| Error::invalid("could not decode PEM certificate request"))?;
-    let request = CertReq::from_der(der);
-    request
+    decode::<CertReq>(der)
         .map(|request| request.info)
         .map_err(|error| Error::Invalid(format!("invalid certificate request: {error}")))
+}
+
+/// Decodes a certificate or a request from a client, in time and memory proportional to its size.
+///
+/// The owned types of `der` allocate the declared length of a value, up to 256 MiB, before they
+/// read it. So the lengths are checked first.
+fn decode<T: DecodeOwned>(der: &[u8]) -> Result<T, Error> {
+    check_structure(der, 0)?;
+    T::from_der(der).map_err(invalid_der)
+}
+
+/// Checks that each value in `content` fits into its container, without an allocation.
+fn check_structure(content: &[u8], depth: usize) -> Result<(), Error> {
+    /// The depth and the primitive form of the tag of the attributes of a request.
+    const PRIMITIVE_ATTRIBUTES: (usize, u8) = (2, 0x80);
+    ensure!(depth <= MAX_DEPTH, "its values are nested too deeply");
+    let mut reader = SliceReader::new(content).map_err(invalid_der)?;
+    let mut count = 0;
+    while !reader.is_finished() {
+        count += 1;
+        ensure!(count <= MAX_ELEMENTS, "a sequence or set has more than {MAX_ELEMENTS} elements");
+        // Positions in errors would count from the start of the container, so they are dropped.
+        let value = AnyRef::decode(&mut reader).map_err(|error| invalid_der(error.kind().into()))?;
+        // `der` decodes the content of an implicit tag before it checks the constructed bit.
+        if value.tag().is_constructed() || (depth, value.tag().octet()) == PRIMITIVE_ATTRIBUTES {
+            check_structure(value.value(), depth + 1)?;
+        }
+    }
+    Ok(())
+}
+
+fn invalid_der(error: der::Error) -> Error {
+    Error::Invalid(error.to_string())
 }
 
 /// The signature algorithm of a request (RFC 4055, RFC 5758), and its hash function.

@@ -3,7 +3,7 @@
 use std::sync::LazyLock;
 
 use base64::Engine;
-use keystead_fuzz::{Bounds, check};
+use keystead_fuzz::{Bounds, check, within};
 
 use crate::{
     encoding::{BASE64, decode_pem, encode_pem},
@@ -163,4 +163,63 @@ fn fuzz_certificates() {
             );
         }
     });
+}
+
+/// Returns a DER value. `content` has less than 64 KiB.
+fn der(tag: u8, content: &[&[u8]]) -> Vec<u8> {
+    let content = content.concat();
+    let length = match u16::try_from(content.len()).unwrap().to_be_bytes() {
+        [0, short @ ..0x80] => vec![short],
+        [0, low] => vec![0x81, low],
+        [high, low] => vec![0x82, high, low],
+    };
+    [vec![tag], length, content].concat()
+}
+
+/// The object identifier of Ed25519.
+const OID: &[u8] = b"\x06\x03\x2b\x65\x70";
+/// The header of an octet string of 16 MiB.
+const LARGE: &[u8] = b"\x04\x84\x01\0\0\0";
+
+/// Uses a request with one attribute as a template. `tag` is that of the set of attributes.
+fn request_with_attribute(tag: u8, values: &[u8]) -> Result<String, Error> {
+    let (algorithm, bits) = (der(0x30, &[OID]), der(0x03, &[&[0]]));
+    let attributes = der(tag, &[&der(0x30, &[OID, &der(0x31, &[values])])]);
+    let info = der(0x30, &[b"\x02\x01\0\x30\0", &der(0x30, &[&algorithm, &bits]), &attributes]);
+    let (key, version) = signers().next().unwrap();
+    create_csr(key, version, &encode_pem("CERTIFICATE REQUEST", &der(0x30, &[&info, &algorithm, &bits])))
+}
+
+#[test]
+fn declared_length_in_a_request_takes_no_memory() {
+    request_with_attribute(0xa0, b"\x05\0").unwrap();
+    // The second tag says that the attributes contain no other values.
+    for tag in [0xa0, 0x80] {
+        within(BOUNDS, LARGE, &|values| assert!(accepted(request_with_attribute(tag, values)).is_none()));
+    }
+}
+
+#[test]
+fn declared_length_in_a_certificate_takes_no_memory() {
+    let (key, version) = signers().next().unwrap();
+    let certificate = der(0x30, &[&der(0x30, &[b"\x02\x01\x01", &der(0x30, &[OID, LARGE])])]);
+    within(BOUNDS, &certificate, &|input| {
+        assert!(accepted(with_certificate_chain(key, version, &encode_pem("CERTIFICATE", input))).is_none());
+    });
+}
+
+#[test]
+fn sets_in_a_request_have_at_most_64_elements() {
+    let values = |count: u8| Vec::from_iter((0..count).rev().flat_map(|number| [0x04, 1, number]));
+    request_with_attribute(0xa0, &values(64)).unwrap();
+    let error = request_with_attribute(0xa0, &values(65)).unwrap_err().to_string();
+    assert!(error.contains("more than 64 elements"), "{error}");
+}
+
+#[test]
+fn deeply_nested_request_is_refused() {
+    let nested = |depth| (0..depth).fold(Vec::new(), |inner, _| der(0x30, &[&inner]));
+    request_with_attribute(0xa0, &nested(8)).unwrap();
+    let error = request_with_attribute(0xa0, &nested(10_000)).unwrap_err().to_string();
+    assert!(error.contains("nested too deeply"), "{error}");
 }
