@@ -223,3 +223,11 @@ fn deeply_nested_request_is_refused() {
     let error = request_with_attribute(0xa0, &nested(10_000)).unwrap_err().to_string();
     assert!(error.contains("nested too deeply"), "{error}");
 }
+
+#[test]
+fn empty_versions_in_a_backup_take_little_memory() {
+    let backup = format!(r#"{{"archived_keys":{{"keys":[{}{{}}]}}}}"#, "{},".repeat(1 << 14));
+    within(BOUNDS, backup.as_bytes(), &|input| {
+        assert!(accepted(restore(&BASE64.encode(input), None, 0)).is_none());
+    });
+}

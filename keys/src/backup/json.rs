@@ -80,10 +80,10 @@ pub(super) struct Event {
 
 /// One version.
 #[derive(Clone, Default, Serialize, Deserialize)]
-#[serde(default)]
 pub(super) struct Entry {
     pub key: Option<Bytes>,
     pub hmac_key: Option<Bytes>,
+    /// The only required field. Without one, a list of `{}` would take 120 times its size.
     pub time: Time,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ec_x: Option<Number>,
@@ -95,10 +95,12 @@ pub(super) struct Entry {
     pub rsa_key: Option<RsaKey>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rsa_public_key: Option<RsaPublicKey>,
-    #[serde(skip_serializing_if = "String::is_empty")]
+    #[serde(default, skip_serializing_if = "String::is_empty")]
     pub public_key: String,
+    #[serde(default)]
     pub convergent_version: i32,
     /// In seconds.
+    #[serde(default)]
     pub creation_time: u32,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub certificate_chain: Option<Vec<Bytes>>,
