@@ -44,6 +44,13 @@ fn merge(_: &EngineRequest<'_>, mut fields: MergeFields, view: &mut MountView) -
     for id in &fields.from_entity_ids {
         let from =
             store.entity(id)?.ok_or_else(|| ApiError::invalid("entity id to merge from is invalid"))?;
+        // The tokens of `from` will belong to `to`, and would be accepted again.
+        if from.disabled && !to.disabled {
+            return Err(ApiError::invalid(format!(
+                "entity {id} is disabled, and the merge would enable its tokens and logins again; \
+                 enable it first, or disable the entity to merge to"
+            )));
+        }
         store.move_memberships(&from, &mut to)?;
         store.merge_mfa_secrets(id, &to.id, fields.force)?;
         store.delete_entity(id)?;

@@ -275,6 +275,24 @@ async fn merge_keeps_one_alias_for_each_mount() {
 }
 
 #[tokio::test]
+async fn merge_does_not_revive_the_tokens_of_a_disabled_entity() {
+    let cluster = Box::pin(one_node().ready()).await.unwrap();
+    let root = client(&cluster, 0);
+    enable_approle(&root, "a").await;
+    policy(&root, "team", r#"path "secret/data/team" { policy = "read" }"#).await;
+    let (token, from) = login(&root, "a", json!({})).await;
+    let to = create(&root, "entity", json!({ "name": "to", "policies": "team" })).await;
+    post(&root, &format!("identity/entity/id/{from}"), json!({ "disabled": true })).await;
+    let merge = json!({ "from_entity_ids": [from], "to_entity_id": to, "force": true });
+    refused(&root, "identity/entity/merge", merge.clone(), "is disabled").await;
+    assert!(!may_read(&root, &token, "team").await);
+
+    post(&root, "identity/entity/name/to", json!({ "disabled": true })).await;
+    post(&root, "identity/entity/merge", merge).await;
+    assert!(!may_read(&root, &token, "team").await);
+}
+
+#[tokio::test]
 async fn large_groups_and_many_groups_fit_a_transaction() {
     let cluster = Box::pin(one_node().ready()).await.unwrap();
     let root = client(&cluster, 0);
