@@ -12,7 +12,7 @@ use std::{
 use bincode::{Decode, Encode};
 
 use super::{
-    Entity, Identity, Kind, Store,
+    Alias, Entity, Identity, Kind, Store,
     store::{IndexPaths, Marker, full_path},
 };
 use crate::{
@@ -145,11 +145,10 @@ impl Group {
         Self { id: uuid::random(), external, created_ms: now_ms, ..Self::default() }
     }
 
-    /// Whether the latest login of an entity has named this external group.
-    fn has_external_member(&self, entity: &Entity) -> bool {
-        let Some(own) = &self.alias else { return false };
-        let membership = entity.alias(&own.mount_accessor).and_then(|alias| alias.groups.get(&self.id));
-        membership.is_some_and(|membership| membership.group_alias_id == own.id)
+    /// Whether the latest login of an account has named this external group.
+    fn has_external_member(&self, account: &Alias) -> bool {
+        let (Some(own), Some(membership)) = (&self.alias, account.groups.get(&self.id)) else { return false };
+        own.mount_accessor == account.mount_accessor && own.id == membership.group_alias_id
     }
 
     /// Returns the index entries that lead to the group.
@@ -192,10 +191,16 @@ impl Store<'_> {
         self.read_groups(|store| {
             let mut direct_group_ids = store.internal_groups(&entity)?;
             let mut external = BTreeMap::new();
-            for id in entity.aliases.iter().flat_map(|alias| alias.groups.keys()) {
-                if let Some(group) = store.group(id)?.filter(|group| group.has_external_member(&entity)) {
-                    direct_group_ids.insert(id.clone());
-                    external.insert(id.clone(), group);
+            for alias in entity.aliases.iter().filter(|alias| !alias.groups.is_empty()) {
+                // No login at a disabled mount could ever end these memberships.
+                if !store.is_mount_enabled(&alias.mount_accessor)? {
+                    continue;
+                }
+                for id in alias.groups.keys() {
+                    if let Some(group) = store.group(id)?.filter(|group| group.has_external_member(alias)) {
+                        direct_group_ids.insert(id.clone());
+                        external.insert(id.clone(), group);
+                    }
                 }
             }
             let mut groups = Vec::new();
@@ -331,6 +336,7 @@ impl Store<'_> {
     /// Returns the ids of the entities in a group, sorted. `None` if it has never had a list.
     pub fn member_entity_ids(&mut self, group: &Group) -> Result<Option<Vec<String>>, ApiError> {
         let listed: Option<BTreeSet<String>> = match &group.alias {
+            Some(alias) if !self.is_mount_enabled(&alias.mount_accessor)? => None,
             Some(alias) => {
                 // Logins change the folder all the time, so the transaction does not depend on it.
                 let names =
@@ -342,7 +348,9 @@ impl Store<'_> {
         let Some(listed) = listed else { return Ok(None) };
         let is_large = self.structure()?.large.contains(&group.id);
         let is_member = |entity: Entity| {
-            is_large || entity.group_ids.contains(&group.id) || group.has_external_member(&entity)
+            is_large
+                || entity.group_ids.contains(&group.id)
+                || entity.aliases.iter().any(|alias| group.has_external_member(alias))
         };
         let mut ids = Vec::new();
         for id in listed {
@@ -356,6 +364,9 @@ impl Store<'_> {
     /// Returns the number of entities in a group. For a large one it may include deleted entities.
     pub fn member_count(&mut self, group: &Group) -> Result<u64, ApiError> {
         if let Some(alias) = &group.alias {
+            if !self.is_mount_enabled(&alias.mount_accessor)? {
+                return Ok(0);
+            }
             return self.txn.count(MountId::VAULT, &full_path(&[EXTERNAL, &alias.id]));
         }
         Ok(match self.members(&group.id)?.map_or(0, |members| members.0.len()) {

@@ -11,8 +11,9 @@
 //! - `members/<group>`: the entities in an internal group.
 //! - `external/<group alias>/<entity>`: the entities in an external group, only for listings.
 //! - `structure`: which groups are members of which, and which groups are large.
-//! - `epoch`: written by every change of a group. A transaction depends on this one record instead
-//!   of all groups that it has read, and so does a cached ACL.
+//! - `epoch`: written by every change of a group, and when an auth mount is disabled or restored.
+//!   A transaction depends on this one record instead of all groups that it has read, and so does
+//!   a cached ACL.
 //! - `mfa/`: the records of login MFA. See [`mfa`].
 //! - Indexes by name and by alias, which lead to an id. See [`store::Kind`].
 

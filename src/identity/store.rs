@@ -12,7 +12,7 @@ use crate::{
         record::{Record, record},
     },
     secret::random_array,
-    state::{Cacheable, ListEntry, ParsedCache, Transaction, record_key},
+    state::{Cacheable, ListEntry, MOUNTS_PATH, MountTable, ParsedCache, Transaction, record_key},
 };
 
 const FOLDER: &str = "identity";
@@ -89,6 +89,17 @@ record!(IndexEntry);
 #[derive(Encode, Decode)]
 pub(super) struct Marker;
 record!(Marker);
+
+/// The accessors of the enabled auth mounts.
+struct AuthAccessors(BTreeSet<String>);
+
+impl Cacheable for AuthAccessors {
+    type Stored = MountTable;
+
+    fn parse(table: MountTable) -> Result<Self, ApiError> {
+        Ok(Self(table.auth_methods().map(|mount| mount.accessor.clone()).collect()))
+    }
+}
 
 /// The entities and groups as a transaction sees them. Names match without regard to case.
 pub struct Store<'a> {
@@ -171,6 +182,21 @@ impl<'a> Store<'a> {
     /// Creates the epoch if it is missing. A read that depends on an absent record is slower.
     pub(super) fn create_epoch(&mut self) -> Result<(), ApiError> {
         if self.get::<Marker>(&EPOCH)?.is_some() { Ok(()) } else { self.touch_epoch() }
+    }
+
+    /// Whether the auth mount with this accessor is enabled.
+    pub(super) fn is_mount_enabled(&mut self, accessor: &str) -> Result<bool, ApiError> {
+        let enabled = match self.cache {
+            Some(cache) => cache.get(MountId::VAULT, &MOUNTS_PATH, self.txn)?,
+            None => Some(Arc::new(AuthAccessors::parse(MountTable::load(self.txn)?)?)),
+        };
+        Ok(enabled.is_some_and(|enabled| enabled.0.contains(accessor)))
+    }
+
+    /// Marks that an auth mount was disabled or restored, which changes its external groups.
+    pub fn auth_mounts_changed(&mut self) -> Result<(), ApiError> {
+        // Without the epoch there are no entities, and some nodes may not know this folder.
+        if self.get::<Marker>(&EPOCH)?.is_some() { self.touch_epoch() } else { Ok(()) }
     }
 
     /// Returns the keys of the two records that change whenever the identity of an entity changes.

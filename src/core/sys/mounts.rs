@@ -19,6 +19,7 @@ use crate::{
         MountView,
         lockout::{self, LockoutFields},
     },
+    identity::Store,
     lease::{restore_method, revoke_below, revoke_method},
     logical::{
         ApiError, HandlerResult,
@@ -183,6 +184,7 @@ fn disable_mount(call: &Call<'_>, fields: DisableFields, txn: &mut Transaction) 
         if is_for_auth(call) {
             request_recount(txn)?;
             id.map_or(Ok(()), |method| revoke_method(method, txn))?;
+            Store::new(txn).auth_mounts_changed()?;
         }
     }
     Ok(ResponseBody::NoContent)
@@ -377,6 +379,7 @@ fn restore_removed(_: &Call<'_>, fields: RestoreFields, txn: &mut Transaction) -
     if path.starts_with(AUTH) {
         let method = table.at(&path).map(|mount| mount.id);
         method.map_or(Ok(()), |method| restore_method(method, txn))?;
+        Store::new(txn).auth_mounts_changed()?;
         request_recount(txn)?;
     }
     Ok(ResponseBody::data(json::object([("path", path.into())])))

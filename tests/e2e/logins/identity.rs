@@ -328,6 +328,17 @@ async fn large_groups_and_many_groups_fit_a_transaction() {
     assert_eq!(read(&root, "secret/metadata/p49").await["versions"]["1"]["created_by"], author);
 }
 
+/// Enables a mount for [`login_with_groups`]. Returns the accessor.
+async fn enable_jwt(root: &Client, mount: &str, key: &rcgen::KeyPair) -> Value {
+    post(root, &format!("sys/auth/{mount}"), json!({ "type": "jwt" })).await;
+    let config = json!({ "jwt_validation_pubkeys": [key.public_key_pem()], "jwt_supported_algs": "ES256" });
+    post(root, &format!("auth/{mount}/config"), config).await;
+    let role =
+        json!({ "role_type": "jwt", "bound_subject": "ana", "user_claim": "sub", "groups_claim": "groups" });
+    post(root, &format!("auth/{mount}/role/r"), role).await;
+    read(root, &format!("sys/auth/{mount}")).await["accessor"].take()
+}
+
 /// Logs in as `ana` with a JWT that names these groups. Returns the token.
 async fn login_with_groups(root: &Client, mount: &str, key: &rcgen::KeyPair, groups: &[String]) -> String {
     let now_s = keystead_raft::wall_ms() / 1_000;
@@ -350,13 +361,7 @@ async fn login_changes_only_the_external_groups_of_its_mount() {
     let names: Vec<String> = (0..270).map(|n| format!("g{n}")).collect();
     let mut last_alias = String::new();
     for (mount, count) in [("a", names.len()), ("b", 1)] {
-        post(&root, &format!("sys/auth/{mount}"), json!({ "type": "jwt" })).await;
-        let accessor = read(&root, &format!("sys/auth/{mount}")).await["accessor"].take();
-        let config =
-            json!({ "jwt_validation_pubkeys": [key.public_key_pem()], "jwt_supported_algs": "ES256" });
-        post(&root, &format!("auth/{mount}/config"), config).await;
-        let role = json!({ "role_type": "jwt", "bound_subject": "ana", "user_claim": "sub", "groups_claim": "groups" });
-        post(&root, &format!("auth/{mount}/role/r"), role).await;
+        let accessor = enable_jwt(&root, mount, &key).await;
         create(
             &root,
             "entity-alias",
@@ -394,6 +399,38 @@ async fn login_changes_only_the_external_groups_of_its_mount() {
     assert_eq!(policies().await, json!(["a-g1"]));
     call(&root, "DELETE", "identity/group/name/a-g1", None).await;
     assert_eq!(policies().await, Value::Null);
+}
+
+#[tokio::test]
+async fn external_group_has_no_members_while_its_mount_is_disabled() {
+    let cluster = ready_cluster().await;
+    let root = client(&cluster, 0);
+    let key = rcgen::KeyPair::generate().unwrap();
+    enable_approle(&root, "a").await;
+    let accessor = enable_jwt(&root, "jwt", &key).await;
+    policy(&root, "team", r#"path "secret/data/team" { policy = "read" }"#).await;
+    let (token, ana) = login(&root, "a", json!({})).await;
+    let group =
+        create(&root, "group", json!({ "name": "team", "type": "external", "policies": "team" })).await;
+    for (kind, name, id) in [("entity-alias", "ana", &ana), ("group-alias", "team", &group)] {
+        create(&root, kind, json!({ "name": name, "mount_accessor": accessor, "canonical_id": id })).await;
+    }
+    login_with_groups(&root, "jwt", &key, &["team".to_owned()]).await;
+    let members = async || {
+        let listed = call(&root, "LIST", "identity/group/id", None).await;
+        let ids = read(&root, "identity/group/name/team").await["member_entity_ids"].take();
+        json!([ids, listed["data"]["key_info"][&group]["num_member_entities"]])
+    };
+    let tokens = [token];
+    check_all_nodes(&cluster, &tokens, Some("team"), "other").await;
+
+    call(&root, "DELETE", "sys/auth/jwt", None).await;
+    check_all_nodes(&cluster, &tokens, None, "team").await;
+    assert_eq!(members().await, json!([null, 0]));
+
+    post(&root, "sys/removed-mounts/restore", json!({ "mount": "auth/jwt" })).await;
+    check_all_nodes(&cluster, &tokens, Some("team"), "other").await;
+    assert_eq!(members().await, json!([[ana], 1]));
 }
 
 #[tokio::test]
