@@ -262,9 +262,12 @@ pub fn complete_mfa(
 ) -> Result<Secret, i32> {
     let Some(requirement) = secret.mfa_requirement() else { return Ok(secret) };
     if !invocation.ui.is_interactive() || invocation.flags.bool("non-interactive") {
-        let text = "A login request was issued that is subject to MFA validation. Please make sure to validate the \
-                    login by sending another request to sys/mfa/validate endpoint.";
-        invocation.ui.warn(&format!("{}\n", wrap(text, 0)));
+        // The server's warning says the same. It is printed with the response, but not with a field.
+        if !secret.has_warnings() || invocation.flags.text("field").is_some() {
+            let text = "A login request was issued that is subject to MFA validation. Please make sure to \
+                        validate the login by sending another request to sys/mfa/validate endpoint.";
+            invocation.ui.warn(&format!("{}\n", wrap(text, 0)));
+        }
         return Ok(secret);
     }
     invocation.ui.warn("Initiating Interactive MFA Validation...");
@@ -306,11 +309,16 @@ fn ask_for_code(
             .ui
             .warn(&format!("Add this account to your authenticator app, and enter its code:\n\n    {url}\n"));
     }
-    let question = format!("Enter the passphrase for methodID {} of type {}: ", method["id"], method["type"]);
-    invocation.ui.ask_hidden(&question, false).map_err(|error| {
+    invocation.ui.ask_hidden(&code_question(method), false).map_err(|error| {
         invocation.ui.error(&format!("Error reading the code: {error}. Use -mfa=METHOD:CODE instead."));
         2
     })
+}
+
+/// Returns the prompt for the code of an MFA method. It shows the id only if there is no name.
+fn code_question(method: &Value) -> String {
+    let name = method.get("name").filter(|name| *name != "").unwrap_or(&method["id"]);
+    format!("Enter the one-time code for the MFA method {name}: ")
 }
 
 /// Returns the token argument: `token=...`, the token alone, or `-` to read it from stdin.
@@ -416,4 +424,21 @@ fn store(invocation: &mut Invocation<'_, '_>, session: &Session) -> Result<(), i
         invocation.ui.warn(&format!("{}\n", wrap(&text, 0)));
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn mfa_prompt_names_the_method() {
+        for (method, shown) in [
+            (json!({ "id": "0a1b", "name": "phone" }), "phone"),
+            (json!({ "id": "0a1b", "name": "" }), "0a1b"),
+            (json!({ "id": "0a1b" }), "0a1b"),
+        ] {
+            let expected = format!("Enter the one-time code for the MFA method \"{shown}\": ");
+            assert_eq!(code_question(&method), expected);
+        }
+    }
 }

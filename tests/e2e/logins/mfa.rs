@@ -340,10 +340,16 @@ async fn users_enrol_only_if_it_is_allowed_and_they_have_no_secret() {
             .env("VAULT_CACERT", cluster.pki().ca_file())
             .output()
             .unwrap();
-        (String::from_utf8(output.stdout).unwrap(), home.path().join(".vault-token").exists())
+        (
+            String::from_utf8([output.stdout, output.stderr].concat()).unwrap(),
+            home.path().join(".vault-token").exists(),
+        )
     };
     let (printed, is_stored) = login("-non-interactive");
     assert!(printed.contains("mfa_constraint_all_totp_id") && !is_stored, "{printed}");
+    for printed in [printed, login("-field=token").0] {
+        assert_eq!(printed.matches("subject to MFA validation").count(), 1, "{printed}");
+    }
     let (printed, is_stored) = login(&format!("-mfa=open:{}", app.code(1)));
     assert!(printed.contains("Success!") && is_stored, "{printed}");
 }
