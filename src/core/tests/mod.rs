@@ -5,6 +5,7 @@ mod canonical;
 pub mod engine_routes;
 mod fuzz;
 mod kv;
+mod ldap;
 pub mod mount_view;
 mod page;
 mod restriction;

@@ -103,14 +103,22 @@ fn begin(node: &TestNode) -> Transaction {
 }
 
 /// Runs `work` on the mount at `path`, without a commit.
-fn in_view<T>(node: &TestNode, path: &str, work: impl FnOnce(&mut MountView) -> T) -> (T, Transaction) {
+pub(super) fn in_view<T>(
+    node: &TestNode,
+    path: &str,
+    work: impl FnOnce(&mut MountView) -> T,
+) -> (T, Transaction) {
     let (unsealed, mut txn) = (node.node.unsealed().unwrap(), begin(node));
     let table = MountTable::load(&mut txn).unwrap();
     let result = work(&mut MountView::new(table.at(&format!("{path}/")).unwrap(), &unsealed, &mut txn));
     (result, txn)
 }
 
-fn commit<T>(node: &TestNode, path: &str, work: impl FnOnce(&mut MountView) -> Result<T, ApiError>) -> T {
+pub(super) fn commit<T>(
+    node: &TestNode,
+    path: &str,
+    work: impl FnOnce(&mut MountView) -> Result<T, ApiError>,
+) -> T {
     let (result, txn) = in_view(node, path, work);
     assert!(matches!(node.replica.shared.apply(into_entry(txn).unwrap()), Outcome::Applied { .. }));
     result.unwrap()
