@@ -5,14 +5,15 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::{
-    By, CommonFields, IdField, LookupFields, alias_json, aliases, list_ids, list_names, or_null, respond,
+    By, CommonFields, IdField, LookupFields, alias_json, aliases, list_ids, list_names, object_routes,
+    or_null, respond,
 };
 use crate::{
     framework::{Access, EngineRequest, EngineRoute, MountView, reads, route, writes},
     identity::{Entity, Kind},
     logical::{
         ApiError, HandlerResult, Logical,
-        Operation::{Delete, List, Read, Update},
+        Operation::{List, Update},
         ResponseBody,
         fields::NoFields,
         time::rfc3339,
@@ -34,23 +35,7 @@ pub(super) fn routes() -> Vec<EngineRoute> {
         // A chosen id gives the entity all that policies and other systems grant to this id.
         route("import/entity", &[Update], Access::Sudo, writer(By::Import)),
     ];
-    for (path, by) in [("entity/id/{id}", By::Id), ("entity/name/*", By::Name)] {
-        routes.extend([
-            route(
-                path,
-                &[Read],
-                Access::Token,
-                reads(move |request, NoFields, view| read(by, request, view)),
-            ),
-            route(path, &[Update], Access::Token, writer(by)),
-            route(
-                path,
-                &[Delete],
-                Access::Token,
-                writes(move |request, NoFields, view| delete(by, request, view)),
-            ),
-        ]);
-    }
+    routes.extend(object_routes("entity/id/{id}", "entity/name/*", read, write, delete));
     routes
 }
 

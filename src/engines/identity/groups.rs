@@ -5,15 +5,15 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::{
-    By, CommonFields, IdField, LookupFields, alias_json, group_aliases, list_ids, list_names, or_null,
-    respond,
+    By, CommonFields, IdField, LookupFields, alias_json, group_aliases, list_ids, list_names, object_routes,
+    or_null, respond,
 };
 use crate::{
     framework::{Access, EngineRequest, EngineRoute, MountView, reads, route, writes},
     identity::{Group, Kind},
     logical::{
         ApiError, HandlerResult,
-        Operation::{Delete, List, Read, Update},
+        Operation::{List, Update},
         ResponseBody,
         fields::NoFields,
         time::rfc3339,
@@ -30,23 +30,7 @@ pub(super) fn routes() -> Vec<EngineRoute> {
         route("lookup/group", &[Update], Access::Token, reads(lookup)),
         route("import/group", &[Update], Access::Sudo, writer(By::Import)),
     ];
-    for (path, by) in [("group/id/{id}", By::Id), ("group/name/*", By::Name)] {
-        routes.extend([
-            route(
-                path,
-                &[Read],
-                Access::Token,
-                reads(move |request, NoFields, view| read(by, request, view)),
-            ),
-            route(path, &[Update], Access::Token, writer(by)),
-            route(
-                path,
-                &[Delete],
-                Access::Token,
-                writes(move |request, NoFields, view| delete(by, request, view)),
-            ),
-        ]);
-    }
+    routes.extend(object_routes("group/id/{id}", "group/name/*", read, write, delete));
     routes
 }
 

@@ -15,9 +15,20 @@ use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
 use crate::{
-    framework::{self, Description, Engine, EngineRequest, MountView, dispatch},
+    framework::{
+        self, Access, Description, Engine, EngineRequest, EngineRoute, MountView, dispatch, reads, route,
+        writes,
+    },
     identity::{FEATURE_LEVEL, Kind, MAX_ALIAS_BYTES, Store},
-    logical::{ApiError, HandlerResult, ResponseBody, fields::Pairs, json, record::upgrade_needed, uuid},
+    logical::{
+        ApiError, HandlerResult,
+        Operation::{Delete, Read, Update},
+        ResponseBody,
+        fields::{NoFields, Pairs, RequestFields},
+        json,
+        record::upgrade_needed,
+        uuid,
+    },
     state::MountTable,
 };
 
@@ -204,6 +215,26 @@ impl LookupFields {
             )),
         }
     }
+}
+
+/// Returns the routes that read, change and delete one entity or group, by its id and by its name.
+fn object_routes<F: RequestFields>(
+    id_path: &'static str,
+    name_path: &'static str,
+    read: fn(By, &EngineRequest<'_>, &mut MountView) -> HandlerResult,
+    write: fn(By, &EngineRequest<'_>, F, &mut MountView) -> HandlerResult,
+    delete: fn(By, &EngineRequest<'_>, &mut MountView) -> HandlerResult,
+) -> impl Iterator<Item = EngineRoute> {
+    [(id_path, By::Id), (name_path, By::Name)].into_iter().flat_map(move |(path, by)| {
+        let read = reads(move |request, NoFields, view| read(by, request, view));
+        let write = writes(move |request, fields, view| write(by, request, fields, view));
+        let delete = writes(move |request, NoFields, view| delete(by, request, view));
+        [
+            route(path, &[Read], Access::Token, read),
+            route(path, &[Update], Access::Token, write),
+            route(path, &[Delete], Access::Token, delete),
+        ]
+    })
 }
 
 fn check_metadata(metadata: &BTreeMap<String, String>) -> Result<(), ApiError> {
