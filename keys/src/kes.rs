@@ -28,7 +28,7 @@ pub enum KesCipher {
 
 impl KesCipher {
     /// Parses any name that a release of KES has used for the cipher.
-    pub(crate) fn parse(name: &[u8]) -> Option<Self> {
+    pub fn parse(name: &[u8]) -> Option<Self> {
         match name {
             b"AES256" | b"AES256-GCM_SHA256" | b"AES-256-GCM-HMAC-SHA-256" => Some(Self::Aes256),
             b"ChaCha20" | b"XCHACHA20-POLY1305" | b"ChaCha20Poly1305" => Some(Self::ChaCha20),

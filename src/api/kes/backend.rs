@@ -1,5 +1,7 @@
 //! The interface between the KES router and the store of its keys, identities and policies.
 
+use keystead_keys::KesCipher;
+
 use super::{Call, KesResult};
 use crate::{policy::kes::KesPolicy, secret::SecretBytes};
 
@@ -29,7 +31,7 @@ pub trait Backend: Send + Sync + 'static {
         &self,
         call: Call,
         key: SecretBytes,
-        cipher: Cipher,
+        cipher: KesCipher,
     ) -> impl Future<Output = KesResult<()>> + Send;
 
     /// Returns what is not secret about a key.
@@ -81,34 +83,6 @@ pub enum Listing {
     Identities,
 }
 
-/// The cipher of a KES key.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Cipher {
-    /// AES-256-GCM.
-    Aes256,
-    /// ChaCha20-Poly1305.
-    ChaCha20,
-}
-
-impl Cipher {
-    /// Parses the present or the former name of a cipher.
-    pub fn parse(name: &str) -> Option<Self> {
-        match name {
-            "AES256" | "AES256-GCM_SHA256" => Some(Self::Aes256),
-            "ChaCha20" | "XCHACHA20-POLY1305" => Some(Self::ChaCha20),
-            _ => None,
-        }
-    }
-
-    /// Returns the name in the KES API.
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Aes256 => "AES256",
-            Self::ChaCha20 => "ChaCha20",
-        }
-    }
-}
-
 /// Creation time and creator of a key, a policy or an identity.
 #[derive(Debug, Clone)]
 pub struct Created {
@@ -120,7 +94,7 @@ pub struct Created {
 
 /// The description of a key.
 pub struct KeyInfo {
-    /// The [`Cipher::name`].
+    /// The [`KesCipher::name`].
     pub algorithm: String,
     /// The origin.
     pub created: Created,

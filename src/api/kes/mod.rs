@@ -13,7 +13,7 @@ mod router;
 mod transit;
 
 pub use self::{
-    backend::{Backend, Cipher, Created, DataKey, IdentityInfo, KeyInfo, Listing, PolicyInfo},
+    backend::{Backend, Created, DataKey, IdentityInfo, KeyInfo, Listing, PolicyInfo},
     call::Call,
     error::{KesError, KesResult},
     router::serve,

@@ -17,13 +17,14 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use http::{HeaderValue, StatusCode, header};
+use keystead_keys::KesCipher;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::sync::{broadcast, watch};
 use tower::ServiceExt as _;
 
 use super::{
-    Backend, Call, Cipher, Created, KesError, KesResult, Listing,
+    Backend, Call, Created, KesError, KesResult, Listing,
     call::{Action, ENDPOINTS, MAX_BODY_BYTES},
     monitor::{Monitor, processors},
 };
@@ -261,9 +262,9 @@ impl Fields {
         }
     }
 
-    fn imported_key(&self) -> KesResult<(SecretBytes, Cipher)> {
+    fn imported_key(&self) -> KesResult<(SecretBytes, KesCipher)> {
         let refused = |text: String| KesError::new(StatusCode::NOT_ACCEPTABLE, text);
-        let cipher = self.cipher.as_deref().and_then(Cipher::parse);
+        let cipher = self.cipher.as_deref().and_then(|name| KesCipher::parse(name.as_bytes()));
         let cipher =
             cipher.ok_or_else(|| refused("algorithm is not supported: use AES256 or ChaCha20".to_owned()))?;
         match decode(&self.key)? {

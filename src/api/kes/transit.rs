@@ -10,11 +10,12 @@ use axum::{
 };
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use http::{StatusCode, request::Parts};
+use keystead_keys::KesCipher;
 use serde_json::{Map, Value};
 use tokio::sync::watch;
 
 use super::{
-    Backend, Call, Cipher, Created, DataKey, IdentityInfo, KesError, KesResult, KeyInfo, Listing, PolicyInfo,
+    Backend, Call, Created, DataKey, IdentityInfo, KesError, KesResult, KeyInfo, Listing, PolicyInfo,
     call::Action, router::router,
 };
 use crate::{
@@ -154,7 +155,7 @@ impl Backend for KesApi {
         self.run(call, json::object(fields)).await.map(drop)
     }
 
-    async fn import_key(&self, call: Call, key: SecretBytes, cipher: Cipher) -> KesResult<()> {
+    async fn import_key(&self, call: Call, key: SecretBytes, cipher: KesCipher) -> KesResult<()> {
         // As in KES, an imported key gets a random HMAC key.
         let mut hmac_key = SecretBytes::from(vec![0; 32]);
         fill_random(hmac_key.as_mut());
@@ -170,7 +171,8 @@ impl Backend for KesApi {
     async fn describe_key(&self, call: Call) -> KesResult<KeyInfo> {
         let data = self.run(call, Map::new()).await?;
         // Clients refuse other names, and use this one only to show it.
-        let cipher = if data.text("type").contains("chacha20") { Cipher::ChaCha20 } else { Cipher::Aes256 };
+        let cipher =
+            if data.text("type").contains("chacha20") { KesCipher::ChaCha20 } else { KesCipher::Aes256 };
         let by = data.0.get("tags").and_then(|tags| tags[CREATED_BY].as_str()).unwrap_or_default();
         let created = Created { at: data.text("creation_time").to_owned(), by: by.to_owned() };
         Ok(KeyInfo { algorithm: cipher.name().to_owned(), created })

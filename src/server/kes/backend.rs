@@ -20,8 +20,7 @@ use super::{
 };
 use crate::{
     api::kes::{
-        Backend, Call, Cipher, Created, DataKey, IdentityInfo, KesError, KesResult, KeyInfo, Listing,
-        PolicyInfo,
+        Backend, Call, Created, DataKey, IdentityInfo, KesError, KesResult, KeyInfo, Listing, PolicyInfo,
     },
     logical::time::{ZERO_TIME, rfc3339},
     policy::kes::{DESCRIBE_SELF, is_valid_name},
@@ -200,11 +199,7 @@ impl Backend for StandaloneBackend {
         self.create(&call, KesCipher::Aes256, None).await
     }
 
-    async fn import_key(&self, call: Call, key: SecretBytes, cipher: Cipher) -> KesResult<()> {
-        let cipher = match cipher {
-            Cipher::Aes256 => KesCipher::Aes256,
-            Cipher::ChaCha20 => KesCipher::ChaCha20,
-        };
+    async fn import_key(&self, call: Call, key: SecretBytes, cipher: KesCipher) -> KesResult<()> {
         self.create(&call, cipher, Some(&key)).await
     }
 
