@@ -102,15 +102,23 @@ impl Question for Rotation {
                 Err(_) if !self.may_change => return Ok(false),
                 Err(_) => {}
             }
-            connection.bind(name, old).await.map_err(account_refused)?;
-            let changed = match config.settings.schema.as_str() {
-                "ad" => connection.replace_unicode_password(name, new).await,
-                _ => connection.change_password(old, new).await,
+            let change = async {
+                connection.bind(name, old).await.map_err(account_refused)?;
+                let changed = match config.settings.schema.as_str() {
+                    "ad" => connection.replace_unicode_password(name, new).await,
+                    _ => connection.change_password(old, new).await,
+                };
+                changed.map_err(|error| {
+                    Unavailable::new("binddn", format!("the change of the password failed: {error}"))
+                })
             };
-            changed.map_err(|error| {
-                Unavailable::new("binddn", format!("the change of the password failed: {error}"))
-            })?;
-            connection.bind(name, new).await.map_err(account_refused)?;
+            let changed = change.await;
+            // Check also after a failure. Each version of the configuration has its own lock, so
+            // another request may have set the same password meanwhile.
+            if let Err(error) = connection.bind(name, new).await {
+                changed?;
+                return Err(account_refused(error));
+            }
             Ok(true)
         })
     }
