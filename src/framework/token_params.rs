@@ -8,7 +8,11 @@ use serde_json::{Map, Value};
 use super::EngineRequest;
 use crate::{
     config::IpRange,
-    logical::{ApiError, client_address::without_host_masks, fields::Ttl},
+    logical::{
+        ApiError,
+        client_address::without_host_masks,
+        fields::{Pairs, Ttl},
+    },
     policy::FORMER_NAMES,
     token::{TokenRecord, TokenRequest, TokenType, normalize_policies},
 };
@@ -34,6 +38,8 @@ pub struct TokenFields {
     pub token_ttl: Option<Ttl>,
     /// Type of the tokens: service, batch, default, default-service or default-batch.
     pub token_type: Option<String>,
+    /// Metadata for the aliases of all clients. Only the auth method ldap supports it.
+    pub alias_metadata: Option<Pairs>,
     /// Former name of token_bound_cidrs.
     pub bound_cidrs: Option<Vec<String>>,
     /// Former name of token_max_ttl.
@@ -97,6 +103,11 @@ impl TokenParams {
     /// # Errors
     /// [`ApiError::Invalid`]. Some settings may be changed then, so the role must not be stored.
     pub fn change(&mut self, fields: TokenFields) -> Result<(), ApiError> {
+        if fields.alias_metadata.is_some_and(|pairs| !pairs.0.is_empty()) {
+            let text =
+                "alias_metadata is not supported yet for this auth method; set custom_metadata of the alias";
+            return Err(ApiError::invalid(text));
+        }
         let seconds = |sent: Option<Ttl>, current: u64| sent.map_or(current, |ttl| ttl.0);
         self.ttl_s = seconds(self.either("ttl", fields.token_ttl, fields.ttl), self.ttl_s);
         self.max_ttl_s =

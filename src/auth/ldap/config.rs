@@ -14,7 +14,7 @@ use crate::{
     framework::{EngineRequest, MountView, TokenFields, TokenParams},
     logical::{
         ApiError, HandlerResult, ResponseBody,
-        fields::{NoFields, Pairs, Ttl},
+        fields::{NoFields, Ttl},
         json,
         record::record,
     },
@@ -132,8 +132,6 @@ pub struct OtherFields {
     connection_timeout: Option<Ttl>,
     /// Time that a server has for the requests of one login. All servers together have 30 seconds.
     request_timeout: Option<Ttl>,
-    /// Metadata for the aliases of all users.
-    alias_metadata: Option<Pairs>,
     /// Not supported. New passwords have 64 random characters.
     password_policy: String,
     /// Not supported.
@@ -337,7 +335,7 @@ pub fn read(_: &EngineRequest<'_>, _: NoFields, view: &mut MountView) -> Handler
 
 pub fn write(
     _: &EngineRequest<'_>,
-    (settings, other, token): (SettingFields, OtherFields, TokenFields),
+    (settings, other, mut token): (SettingFields, OtherFields, TokenFields),
     view: &mut MountView,
 ) -> HandlerResult {
     for (name, is_set) in [
@@ -361,13 +359,13 @@ pub fn write(
     }
     config.settings.change(settings);
     config.settings.normalize();
+    config.alias_metadata = token.alias_metadata.take().map_or(config.alias_metadata, |pairs| pairs.0);
     config.token.change(token)?;
     config.bindpass = other.bindpass.unwrap_or(config.bindpass);
     config.client_tls_cert = other.client_tls_cert.unwrap_or(config.client_tls_cert);
     config.client_tls_key = other.client_tls_key.unwrap_or(config.client_tls_key);
     config.connection_timeout_s = other.connection_timeout.map_or(config.connection_timeout_s, |ttl| ttl.0);
     config.request_timeout_s = other.request_timeout.map_or(config.request_timeout_s, |ttl| ttl.0);
-    config.alias_metadata = other.alias_metadata.map_or(config.alias_metadata, |pairs| pairs.0);
     config.check()?;
     view.put(&PATH, &config)?;
     Ok(ResponseBody::NoContent)

@@ -157,6 +157,7 @@ async fn unsupported_restriction_is_refused_unless_empty() {
     let rule = |methods: Value| json!(json!({ "path": { "a": { "mfa_methods": methods } } }).to_string());
     for (path, field, restricting, empty) in [
         ("auth/cert/certs/r", "ocsp_enabled", json!(true), json!(false)),
+        ("auth/cert/certs/r", "alias_metadata", json!({ "team": "a" }), json!({})),
         ("auth/token/create", "entity_alias", json!("a"), json!("")),
         ("sys/auth/token/tune", "token_type", json!("batch"), json!("")),
         ("sys/mounts/secret/tune", "token_type", json!("batch"), json!("")),
