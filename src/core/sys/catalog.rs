@@ -68,14 +68,20 @@ const ENTERPRISE: [&str; 13] = [
 ];
 
 /// Paths of Vault's free edition that are missing here, and the name of the feature.
-const MISSING_PATHS: [(&str, &str); 7] = [
-    ("sys/config/ui", "the web interface"),
+const MISSING_PATHS: [(&str, &str); 13] = [
+    ("sys/activation-flags", "sys/activation-flags"),
+    ("sys/billing", "sys/billing"),
+    ("sys/config/ui", "sys/config/ui"),
+    ("sys/decode-token", "sys/decode-token"),
     ("sys/events", "event notification"),
+    ("sys/experiments", "sys/experiments"),
     ("sys/internal/counters", "this counter"),
+    ("sys/internal/inspect", "sys/internal/inspect"),
     ("sys/monitor", "sys/monitor"),
     ("sys/plugins", "this endpoint for plugins"),
     ("sys/pprof", "sys/pprof"),
     ("sys/raw", "sys/raw"),
+    ("sys/well-known", "sys/well-known"),
 ];
 
 /// Returns the error for a path that no handler serves.
