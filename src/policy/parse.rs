@@ -180,10 +180,13 @@ impl Policy {
         if let Some((rule, key)) =
             self.rules.iter().find_map(|rule| Some((rule, rule.repeated_argument.as_ref()?)))
         {
-            return Err(PolicyError(format!(
-                "path \"{}\": The argument \"{key}\" was already set. Each argument can only be defined once",
-                rule.path
-            )));
+            return Err(PolicyError::at(
+                rule.line,
+                format!(
+                    "path \"{}\": The argument \"{key}\" was already set. Each argument can only be defined once",
+                    rule.path
+                ),
+            ));
         }
         let is_balanced = |path: &str| {
             let mut parts = path.split("{{").enumerate();
@@ -191,17 +194,28 @@ impl Policy {
         };
         match self.rules.iter().find(|rule| !is_balanced(&rule.path)) {
             None => Ok(()),
-            Some(rule) => {
-                Err(PolicyError(format!("path \"{}\": unbalanced templating characters", rule.path)))
-            }
+            Some(rule) => Err(PolicyError::at(
+                rule.line,
+                format!("path \"{}\": unbalanced templating characters", rule.path),
+            )),
         }
     }
 }
 
 /// The reason why the text of a policy is invalid. It quotes keys and capabilities from the text.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("failed to parse policy: {0}")]
-pub struct PolicyError(String);
+#[error("failed to parse policy: {reason}")]
+pub struct PolicyError {
+    /// The number of the line with the mistake. As in Vault, most messages do not have it.
+    pub line: u32,
+    reason: String,
+}
+
+impl PolicyError {
+    fn at(line: u32, reason: String) -> Self {
+        Self { line, reason }
+    }
+}
 
 /// The key with which a rule accepts `/` in the values of its templates. The name is OpenBao's.
 pub(super) const ALLOW_SLASHES: &str = "allow_slashes_in_identity_templates";
@@ -227,8 +241,9 @@ impl Policy {
     /// # Errors
     /// [`PolicyError`] with the position and the reason.
     pub fn parse(name: &str, text: &str) -> Result<Self, PolicyError> {
-        let items = hcl::parse(text)
-            .map_err(|error| PolicyError(format!("At {}:1: {}", error.line, error.message)))?;
+        let items = hcl::parse(text).map_err(|error| {
+            PolicyError::at(error.line, format!("At {}:1: {}", error.line, error.message))
+        })?;
         let mut rules = Vec::new();
         for Item { key, line, value, .. } in items {
             match (key.as_str(), value) {
@@ -243,7 +258,7 @@ impl Policy {
 
 fn invalid_key(path: Option<&str>, key: &str, line: u32) -> PolicyError {
     let place = path.map(|path| format!("path \"{path}\": ")).unwrap_or_default();
-    PolicyError(format!("1 error occurred:\n\t* {place}invalid key \"{key}\" on line {line}\n\n"))
+    PolicyError::at(line, format!("1 error occurred:\n\t* {place}invalid key \"{key}\" on line {line}\n\n"))
 }
 
 /// Parses `path "x" { .. }` in HCL or JSON. In JSON, it can also be an array of such objects.
@@ -270,12 +285,17 @@ fn parse_paths(value: Value, line: u32, rules: &mut Vec<Rule>) -> Result<(), Pol
 }
 
 fn block_expected(line: u32) -> PolicyError {
-    PolicyError(format!("At {line}:1: a path needs a block: path \"x\" {{ capabilities = [\"read\"] }}"))
+    PolicyError::at(
+        line,
+        format!("At {line}:1: a path needs a block: path \"x\" {{ capabilities = [\"read\"] }}"),
+    )
 }
 
 fn parse_rule(path: &str, line: u32, body: Vec<Item>) -> Result<Rule, PolicyError> {
     let original = path;
-    let wrong = |what: String| PolicyError(format!("path \"{original}\": {what}"));
+    let wrong_at =
+        |line: u32| move |what: String| PolicyError::at(line, format!("path \"{original}\": {what}"));
+    let wrong = wrong_at(line);
     let path = path.strip_prefix('/').unwrap_or(path);
     if path.contains("+*") {
         return Err(wrong("invalid use of wildcards ('+*' is forbidden)".to_owned()));
@@ -283,6 +303,7 @@ fn parse_rule(path: &str, line: u32, body: Vec<Item>) -> Result<Rule, PolicyErro
     let repeated_argument = repeated_argument(&body);
     let mut rule = Rule { path: path.to_owned(), line, repeated_argument, ..Rule::default() };
     for Item { key, line, value, .. } in body {
+        let wrong = wrong_at(line);
         if !KEYS.contains(&key.as_str()) {
             return Err(invalid_key(Some(original), &key, line));
         }
