@@ -189,6 +189,16 @@ pub async fn parse_share_holder_keys(keys: &[String], shares: u64) -> Result<Vec
     parse_keys(keys.to_vec()).await.map_err(|error| error.to_string())
 }
 
+/// Returns the base64 in the ASCII armor of one key, which is the form that the API takes.
+///
+/// # Errors
+/// The armor does not contain base64.
+pub fn remove_pgp_armor(text: &str) -> Result<String, base64::DecodeError> {
+    let body = text.lines().skip_while(|line| !line.trim().is_empty()).skip(1).map(str::trim);
+    let body: String = body.take_while(|line| !line.starts_with(['=', '-'])).collect();
+    STANDARD.decode(&body).map(|_| body)
+}
+
 /// Parses all OpenPGP keys of a request.
 ///
 /// This can take a second of CPU time, so it runs on a separate thread, for one request at a time.

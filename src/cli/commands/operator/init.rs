@@ -191,15 +191,8 @@ pub(super) fn pgp_key(file: &str) -> Result<String, String> {
     }
     let bytes = data::read_file(file.strip_prefix('@').unwrap_or(file)).map_err(refused)?;
     match std::str::from_utf8(&bytes) {
-        Ok(text) if text.contains("-----BEGIN PGP") => {
-            let body = text.lines().skip_while(|line| !line.trim().is_empty()).skip(1);
-            let body =
-                body.take_while(|line| !line.starts_with(['=', '-'])).map(str::trim).collect::<String>();
-            STANDARD
-                .decode(&body)
-                .map(|_| body)
-                .map_err(|error| refused(format!("invalid ASCII armor: {error}")))
-        }
+        Ok(text) if text.contains("-----BEGIN PGP") => crate::seal::remove_pgp_armor(text)
+            .map_err(|error| refused(format!("invalid ASCII armor: {error}"))),
         Ok(text) if STANDARD.decode(text.trim()).is_ok() => Ok(text.trim().to_owned()),
         _ => Ok(STANDARD.encode(&bytes)),
     }
