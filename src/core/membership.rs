@@ -1,8 +1,8 @@
 //! The members of the cluster as the request pipeline sees them.
 
 use keystead_raft::{
-    AutopilotConfig, AutopilotState, BoxFuture, ClusterTlsKeys, KeyRotation, MembershipError, StopSafety,
-    Verification,
+    AutopilotConfig, AutopilotState, BoxFuture, ClusterTlsKeys, KeyRotation, MembershipError, NodeStatus,
+    StopSafety, Verification,
 };
 use serde_json::{Map, Value};
 
@@ -13,6 +13,23 @@ pub type AutopilotChange = Box<dyn Fn(&mut AutopilotConfig) -> Result<(), Member
 
 /// A function that changes the rotation intervals of the cluster port's TLS keys.
 pub type RotationChange = Box<dyn Fn(&mut KeyRotation) + Send + Sync>;
+
+/// A member, with the state that it has just reported.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct MemberState {
+    /// The name of the node in the configuration.
+    pub node_id: String,
+    /// Base URL of its API.
+    pub api_address: String,
+    /// Its version. It is empty if the member has never answered.
+    pub version: String,
+    /// Whether it is a voter.
+    pub voter: bool,
+    /// Whether it is the node that has asked the others.
+    pub is_self: bool,
+    /// `None` if it does not answer.
+    pub status: Option<NodeStatus>,
+}
 
 /// What the request pipeline needs to show and change the members of the cluster.
 ///
@@ -67,6 +84,10 @@ pub trait Membership: Send + Sync + 'static {
     fn key_rotation(&self) -> Result<KeyRotation, ApiError>;
     /// Changes the rotation intervals.
     fn configure_key_rotation(&self, change: RotationChange) -> BoxFuture<'_, Result<(), ApiError>>;
+    /// Asks all members for their state. It works while this node is sealed or has no leader.
+    ///
+    /// The list is empty before this node belongs to a cluster.
+    fn member_states(&self) -> BoxFuture<'_, Result<Vec<MemberState>, ApiError>>;
     /// Whether a member may be stopped; `None` if there is no member with this name.
     ///
     /// # Errors

@@ -562,6 +562,10 @@ impl Membership for FakeNode {
         })
     }
 
+    fn member_states(&self) -> BoxFuture<'_, Result<Vec<super::membership::MemberState>, ApiError>> {
+        Box::pin(async { Ok(Vec::new()) })
+    }
+
     fn safe_to_stop<'a>(&'a self, node_id: &'a str) -> BoxFuture<'a, Result<Option<StopSafety>, ApiError>> {
         *self.heard.lock() += 1;
         Box::pin(async move { Ok((node_id == "n1").then(StopSafety::default)) })

@@ -3,14 +3,15 @@
 use std::sync::Arc;
 
 use keystead_raft::{
-    AutopilotConfig, AutopilotState, BoxFuture, ClusterTlsKeys, KeyRotation, MembershipError, Replica,
-    StepDownError, StopSafety, Verification,
+    AutopilotConfig, AutopilotState, BoxFuture, ClusterTlsKeys, KeyRotation, MembershipError, ProbeResult,
+    Replica, StepDownError, StopSafety, Verification,
 };
 use serde_json::{Map, Value};
 
 use super::VaultNode;
 use crate::{
-    core::membership::{AutopilotChange, Membership, RotationChange},
+    core::membership::{AutopilotChange, MemberState, Membership, RotationChange},
+    core::node::Node as _,
     logical::ApiError,
 };
 
@@ -40,6 +41,33 @@ impl Membership for VaultNode {
 
     fn own_address(&self) -> Map<String, Value> {
         VaultNode::own_address(self)
+    }
+
+    fn member_states(&self) -> BoxFuture<'_, Result<Vec<MemberState>, ApiError>> {
+        Box::pin(async move {
+            let Some(replica) = VaultNode::replica(self) else { return Ok(Vec::new()) };
+            let (probes, nodes) = (replica.remote_unseal.probe_members().await, self.ha_nodes()?);
+            let is_silent = |raft_id: u64| {
+                let probe = probes.iter().find(|probe| probe.member.raft_id == raft_id);
+                probe.is_some_and(|probe| {
+                    matches!(probe.result, ProbeResult::Unreachable(_) | ProbeResult::Refused(_))
+                })
+            };
+            let states = replica.members.list().into_iter().map(|member| {
+                let node = nodes.iter().find(|node| node.name == member.node_id);
+                MemberState {
+                    api_address: node.map(|node| node.api_address.clone()).unwrap_or_default(),
+                    version: node.map(|node| node.version.clone()).unwrap_or_default(),
+                    voter: member.voter,
+                    is_self: member.raft_id == replica.raft_id(),
+                    status: (!is_silent(member.raft_id)).then(|| replica.node_status(member.raft_id)),
+                    node_id: member.node_id,
+                }
+            });
+            let mut states: Vec<_> = states.collect();
+            states.sort_by(|one, other| one.node_id.cmp(&other.node_id));
+            Ok(states)
+        })
     }
 
     fn step_down(&self) -> BoxFuture<'_, Result<(), ApiError>> {

@@ -2,5 +2,6 @@
 
 pub mod cluster_tls_keys;
 pub mod members;
+pub mod nodes;
 pub mod snapshot_auto;
 pub mod snapshots;
