@@ -5,13 +5,16 @@
 //!   [`Core`](crate::core::Core), and renders the responses. [`VaultApi`] in `vault` is the front end
 //!   for Vault's clients, and [`kes`] has the one for MinIO's Key Encryption Service.
 //!   [`MinioApi`] in `minio` answers `mc` and the key endpoints of RustFS.
+//!   [`VaultApiWithConsole`] in `console` adds the web console to Vault's API.
 
+mod console;
 pub mod kes;
 mod listener;
 mod minio;
 mod vault;
 
 pub use self::{
+    console::{STYLE, VaultApiWithConsole},
     listener::{ListenerRules, MAX_CONNECTIONS, ResponseHeaders, ShutdownOutcome, Socket, TlsSource, serve},
     minio::MinioApi,
     vault::{SNAPSHOT_ROOT_HEADER, VaultApi},

@@ -55,7 +55,7 @@ pub struct ServerConfig {
     pub user_lockouts: UserLockouts,
     /// Time limit for a request.
     pub default_max_request_duration: Duration,
-    /// Whether to enable the web interface. Keystead does not have one.
+    /// Whether the TCP listeners of the Vault API serve the web console at `/ui/`.
     pub ui: bool,
     /// How reads are made linearizable. Vault does not have this key.
     pub linearizable_reads: LinearizableReads,
@@ -533,7 +533,6 @@ fn read_switches(
     let text = "disable_mlock is set, so keys may be written to swap; disable or encrypt swap";
     warn_if(config.disable_mlock, "disable_mlock", text);
     config.ui = switch("ui")?;
-    warn_if(config.ui, "ui", "\"ui\" is accepted, but there is no web interface");
     let text = "raw_storage_endpoint has no effect, because sys/raw would bypass the policies";
     warn_if(switch("raw_storage_endpoint")?, "raw_storage_endpoint", text);
     for name in section.strings("enable_unauthenticated_access")? {

@@ -242,7 +242,7 @@ fn published_single_node_configuration_loads() {
     assert!(tcp(&config).tls.is_none() && config.ui);
     assert_eq!(config.api_addr.as_deref(), Some("http://127.0.0.1:8200"));
     assert_eq!(config.cluster_addr.as_deref(), Some("https://127.0.0.1:8201"));
-    assert_eq!(config.warnings[0].key, "ui");
+    assert!(config.warnings.iter().all(|warning| warning.key != "ui"));
 }
 
 #[test]

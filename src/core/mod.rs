@@ -43,6 +43,7 @@ use self::{
 };
 use crate::{
     audit::{AUDIT_PATH, AuditTable, Broker},
+    barrier::Barrier,
     config::AllowList,
     lease::{LeaseCleanup, REVOCATIONS_PATH, Revocations},
     logical::{ApiError, record::Record},
@@ -191,6 +192,19 @@ impl Core {
         let unsealed = self.node.unsealed().ok_or(ApiError::Sealed)?;
         let replica = self.node.replica().ok_or(ApiError::Sealed)?;
         Ok((unsealed, replica))
+    }
+
+    /// Returns the name of this node in the configuration.
+    pub(crate) fn node_id(&self) -> String {
+        self.node.node_id()
+    }
+
+    /// Returns the barrier, for a front end that encrypts data of its own.
+    ///
+    /// # Errors
+    /// [`ApiError::Sealed`].
+    pub(crate) fn barrier(&self) -> Result<Arc<Barrier>, ApiError> {
+        self.node.unsealed().map(|unsealed| Arc::clone(&unsealed.barrier)).ok_or(ApiError::Sealed)
     }
 
     /// Returns a record as this node has applied it, for decisions before a request runs.

@@ -59,7 +59,8 @@ pub async fn single(args: &ServerArgs) -> Result<(), CommandError> {
     let tls = args.dev_tls.then(|| dev_tls(&listener.address, data.path())).transpose()?;
     listener.tls = tls.as_ref().map(|tls| tls.listener.clone());
     let scheme = if tls.is_some() { "https" } else { "http" };
-    let mut exports = format!("    export VAULT_ADDR='{scheme}://{}'\n", listener.address.local());
+    let address = format!("{scheme}://{}", listener.address.local());
+    let mut exports = format!("    export VAULT_ADDR='{address}'\n");
     if let Some(tls) = &tls {
         exports += &format!("    export VAULT_CACERT='{}'\n", tls.ca_file.display());
     }
@@ -75,6 +76,7 @@ pub async fn single(args: &ServerArgs) -> Result<(), CommandError> {
     raft.log_engine = Some(args.dev_log_engine);
     let mut config = ServerConfig::new(StorageConfig::Raft(Box::new(raft)), listeners);
     config.disable_mlock = true;
+    config.ui = true;
     prepare_process(args, &config)?;
     let root_token = args.dev_root_token_id.clone().map(SecretString::new);
     let server =
@@ -103,6 +105,7 @@ pub async fn single(args: &ServerArgs) -> Result<(), CommandError> {
          The unseal key and root token are displayed below in case you want to\n\
          seal/unseal the Vault or re-authenticate.\n\n\
          Unseal Key: {}\nRoot Token: {}\n\n\
+         Web console: {address}/ui/\n\n\
          Development mode should NOT be used in production installations!\n",
         key.as_ref().map(SecretString::expose).unwrap_or_default(),
         init.root_token.expose(),
@@ -282,6 +285,7 @@ fn node_config<'a>(
         "api_addr": format!("https://{host}:{api}"),
         "cluster_addr": format!("https://{host}:{cluster}"),
         "disable_mlock": true,
+        "ui": true,
     })
 }
 
@@ -414,6 +418,7 @@ fn report(nodes: &[DevNode], init: &ClusterKeys, kes: Option<&DevKes>, dir: &Pat
         text += &format!("Unseal Key {}: {share}\n", n + 1);
     }
     text += &format!("\nRoot Token: {}\n", init.root_token);
+    text += &format!("\nWeb console: {}/ui/\n", nodes[0].api);
     text += &format!("\nData, certificates and logs are in {} until this stops.\n", dir.display());
     text += "\nPaste this into another terminal:\n\n";
     text += &format!("    export VAULT_ADDR='{}'\n", nodes[0].api);

@@ -19,7 +19,7 @@ use super::{CommandError, tls_source};
 use crate::{
     api::{
         self, ListenerRules, MAX_CONNECTIONS, MinioApi, ResponseHeaders, ShutdownOutcome, Socket, VaultApi,
-        kes::KesApi,
+        VaultApiWithConsole, kes::KesApi,
     },
     config::{
         ListenAddress, ListenerApi, ListenerConfig, ListenerTls, ServerConfig, TcpListenerConfig, TlsVersion,
@@ -37,6 +37,8 @@ pub struct Listener {
     /// Limits of the listener, and its requirements for requests.
     pub rules: Arc<ListenerRules>,
     api: ListenerApi,
+    /// Whether a listener of the Vault API also serves the web console.
+    has_console: bool,
     /// The file of a Unix socket. It is removed when the listener is dropped.
     file: Option<SocketFile>,
 }
@@ -63,6 +65,7 @@ impl Listener {
                 tls: load_tls(tcp.tls.as_ref())?,
                 rules: Arc::new(rules(tcp, server)?),
                 api: tcp.api.clone(),
+                has_console: server.ui,
                 file: None,
             }),
             ListenerConfig::Unix(unix) => {
@@ -77,6 +80,7 @@ impl Listener {
                     tls: None,
                     rules: Arc::new(rules),
                     api: ListenerApi::Vault,
+                    has_console: false,
                     file: Some(SocketFile(unix.path.clone())),
                 })
             }
@@ -116,9 +120,13 @@ impl Listener {
 
     /// Serves the API of the listener until `stop` becomes true. See [`api::serve`].
     pub async fn serve(self, core: Arc<Core>, stop: watch::Receiver<bool>) -> io::Result<ShutdownOutcome> {
-        let Self { socket, tls, rules, api, file: _file } = self;
+        let Self { socket, tls, rules, api, has_console, file: _file } = self;
         let tls = tls.as_ref().map(tls_source);
         match api {
+            ListenerApi::Vault if has_console => {
+                let front_end = VaultApiWithConsole { rules: Arc::clone(&rules), has_tls: tls.is_some() };
+                api::serve(socket, tls, core, rules, front_end, stop).await
+            }
             ListenerApi::Vault => api::serve(socket, tls, core, rules, VaultApi, stop).await,
             ListenerApi::Kes(config) => {
                 let front_end = KesApi::new(Arc::clone(&core), config, stop.clone());

@@ -12,6 +12,7 @@ mod backup;
 mod cli;
 mod clients;
 mod cluster;
+mod console;
 mod hostile;
 mod keys;
 mod logins;

@@ -110,7 +110,10 @@ pub(super) fn identify_client(
 ///
 /// # Errors
 /// [`ApiError::RateLimited`].
-pub(super) fn check_rate_limit(decision: RateLimitDecision, request: &Request) -> Result<(), ApiError> {
+pub(in crate::api) fn check_rate_limit(
+    decision: RateLimitDecision,
+    request: &Request,
+) -> Result<(), ApiError> {
     match decision {
         RateLimitDecision::Limited { allowed: false, reset_s, .. } => Err(rate_limit_error(request, reset_s)),
         _ => Ok(()),

@@ -39,7 +39,7 @@ use self::{
     timeout_io::{ConnectionActivity, TimeoutIo},
 };
 pub(super) use self::{
-    access_limits::{client_key_hash, peer_address},
+    access_limits::{check_rate_limit, client_key_hash, peer_address},
     memory::zeroizing_bytes,
     upload::stream,
 };

@@ -54,7 +54,11 @@ impl ListenerRules {
     ///
     /// # Errors
     /// This listener does not serve the path, or not without a token.
-    pub(super) fn restrict(&self, request: &Request, context: &mut RequestContext) -> Result<(), ApiError> {
+    pub(in crate::api) fn restrict(
+        &self,
+        request: &Request,
+        context: &mut RequestContext,
+    ) -> Result<(), ApiError> {
         match request.path.as_str() == "sys/metrics" {
             true if self.metrics.disallowed => {
                 return Err(ApiError::Forbidden("metrics are disabled on this listener".to_owned()));

@@ -104,6 +104,11 @@ async fn handle(State(core): State<Arc<Core>>, vault: VaultRequest) -> http::Res
     completion.finish().await.map_or_else(error_response, |()| rendered)
 }
 
+/// Returns the text that a client of the API would get for a response. `None` if it has no text.
+pub(super) fn document(response: Response) -> Option<String> {
+    render(response).body
+}
+
 fn error_response(error: ApiError) -> http::Response<Body> {
     into_http(Response { id: RequestId::NONE, result: Err(error) })
 }

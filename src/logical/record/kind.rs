@@ -84,6 +84,8 @@ kinds! {
     LEASE_QUOTAS = 52,
     /// Link from a lease count quota to a token that it counts.
     COUNTED = 53,
+    /// Session of the web console. It is sealed into a cookie, and not stored.
+    CONSOLE_SESSION = 54,
 }
 
 #[cfg(test)]

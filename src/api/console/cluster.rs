@@ -1,0 +1,240 @@
+//! The page about the cluster: its nodes, their problems, and the actions of an operator.
+
+use std::{sync::Arc, time::Duration};
+
+use askama::Template;
+use axum::body::Body;
+use keystead_raft::wall_ms;
+use serde_json::{Value, json};
+
+use super::{
+    format::{self, JsonFields as _, encode_parameter},
+    page::{PageResult, download, redirect},
+    page_request::{Capabilities, PageRequest, SecretJson},
+};
+use crate::{
+    api::listener::stream,
+    logical::{ApiError, Operation::Read, ResponseBody, time::rfc3339},
+};
+
+/// The endpoint that a user needs for this page.
+pub(super) const NODES_PATH: &str = "sys/ha/nodes";
+const SNAPSHOT_PATH: &str = "sys/storage/raft/snapshot";
+const STEP_DOWN_PATH: &str = "sys/step-down";
+const SAFE_TO_STOP_PATH: &str = "sys/ha/safe-to-stop";
+/// Maximum time that the page waits for the nodes: an election, and a member that does not answer.
+const NODES_WAIT: Duration = Duration::from_secs(5);
+/// Maximum time that the page waits for each of its other parts.
+const PART_WAIT: Duration = Duration::from_secs(2);
+
+/// The problems in `sys/ha/nodes`, with their remedies.
+const PROBLEMS: [(&str, &str); 6] = [
+    ("disk_full", "has a full disk and stores no writes. Free some space; the node then catches up."),
+    ("disk_low", "has little free disk space. Free some space, or enlarge the disk."),
+    ("disk_slow", "has a disk that answers slowly. Check the disk and what else uses it."),
+    ("certificate_bad", "has a TLS certificate that has expired or cannot be loaded. Replace the files."),
+    ("seals_down", "reaches none of its seals, so a restart would leave it sealed. Check the HSM or KMS."),
+    ("configuration_bad", "would not start with its present configuration. Its log has the reason."),
+];
+
+#[derive(Template)]
+#[template(path = "cluster.html")]
+struct ClusterPage<'a> {
+    request: &'a PageRequest,
+    /// The answer of `sys/ha/nodes`. It is `null` without a leader, because no token can be checked then.
+    cluster: &'a Value,
+    status: &'a Value,
+    /// Autopilot's state, if a leader has answered and the user may read it.
+    autopilot: &'a Value,
+    /// `None` when the script only updates the nodes.
+    details: Option<Details>,
+}
+
+/// The parts of the page that are not updated live.
+struct Details {
+    seals: SecretJson,
+    metrics: SecretJson,
+    cluster_keys: SecretJson,
+    capabilities: Option<Capabilities>,
+    /// The answer of `sys/ha/safe-to-stop`, if the user has asked.
+    stop_safety: Option<SecretJson>,
+}
+
+impl ClusterPage<'_> {
+    fn leader(&self) -> Option<&Value> {
+        leader_of(self.cluster)
+    }
+
+    fn others(&self) -> impl Iterator<Item = &Value> {
+        self.cluster.items("nodes").iter().filter(|node| !node.flag("leader"))
+    }
+
+    /// Returns the style class and the text of the cluster's state.
+    fn summary(&self) -> (&'static str, String) {
+        match self.cluster.number("failure_tolerance") {
+            _ if self.leader().is_none() => ("bad", "No leader: this node serves no requests.".to_owned()),
+            0 => ("warn", "Serving, but it tolerates no failure of a node.".to_owned()),
+            nodes => {
+                let class = if self.warnings().is_empty() { "good" } else { "warn" };
+                (class, format!("Serving. It tolerates the failure of {}.", format::count(nodes, "node")))
+            }
+        }
+    }
+
+    /// Returns how far the log of a standby is behind that of the leader.
+    fn lag(&self, node: &Value) -> Option<String> {
+        let last_index = |name: &str| self.autopilot["servers"][name]["last_index"].as_u64();
+        let lag =
+            last_index(self.autopilot.text("leader"))?.saturating_sub(last_index(node.text("node_id"))?);
+        Some(if lag == 1 { "1 entry".to_owned() } else { format!("{lag} entries") })
+    }
+
+    fn warnings(&self) -> Vec<String> {
+        let mut warnings = Vec::new();
+        for node in self.cluster.items("nodes") {
+            let (name, problems) = (node.text("node_id"), node.texts("problems"));
+            match node.text("state") {
+                "unreachable" => warnings.push(format!(
+                    "{name} does not answer. Start it, or check its log and the network. If it is lost, replace it."
+                )),
+                "sealed" => {
+                    warnings.push(format!("{name} is sealed. It votes, but serves no requests. Unseal it."))
+                }
+                _ => {}
+            }
+            let known = PROBLEMS.iter().filter(|(code, _)| problems.contains(code));
+            warnings.extend(known.map(|(_, text)| format!("{name} {text}")));
+        }
+        warnings.extend(self.status.texts("warnings").into_iter().map(str::to_owned));
+        warnings
+    }
+}
+
+impl Details {
+    fn allows(&self, capability: &str, path: &str) -> bool {
+        self.capabilities
+            .as_ref()
+            .is_none_or(|capabilities| capabilities.is_granted_or_unknown(capability, path))
+    }
+
+    fn gauges(&self, name: &'static str) -> impl Iterator<Item = (&Value, u64)> {
+        // The names in Vault's JSON format begin with a prefix and the host name.
+        let gauges =
+            self.metrics.items("Gauges").iter().filter(move |gauge| gauge.text("Name").ends_with(name));
+        gauges.filter_map(|gauge| Some((&gauge["Labels"], gauge["Value"].as_f64()? as u64)))
+    }
+
+    /// Returns the used percentage of this node's disk, and its free space.
+    fn disk(&self) -> Option<(u64, String)> {
+        let (_, free) = self.gauges("keystead_disk_free_bytes").next()?;
+        let (_, total) = self.gauges("keystead_disk_total_bytes").next()?;
+        let gib = |bytes: u64| bytes as f64 / f64::from(1 << 30);
+        let used = (total.saturating_sub(free) * 100).checked_div(total)?;
+        Some((used, format!("{:.1} of {:.1} GiB are free", gib(free), gib(total))))
+    }
+
+    /// Returns this node's certificates that expire, with their dates.
+    fn certificates(&self) -> Vec<(String, String)> {
+        let api = self.gauges("keystead_listener_certificate_not_after_seconds");
+        let api = api.map(|(labels, end_s)| {
+            (labels.text("file").rsplit('/').next().unwrap_or_default().to_owned(), end_s)
+        });
+        let cluster = self.gauges("keystead_cluster_certificate_not_after_seconds");
+        let cluster = cluster.map(|(labels, end_s)| (format!("Cluster port ({})", labels.text("of")), end_s));
+        let with_date = |(name, end_s): (String, u64)| {
+            let end_ms = end_s.saturating_mul(1_000);
+            let verb = if end_ms > wall_ms() { "expires" } else { "expired" };
+            (name, format!("{verb} {}", format::relative_time(end_ms, wall_ms())))
+        };
+        api.chain(cluster).map(with_date).collect()
+    }
+}
+
+fn leader_of(cluster: &Value) -> Option<&Value> {
+    cluster.items("nodes").iter().find(|node| node.flag("leader"))
+}
+
+/// Waits for an optional part of the page. `None` if the request fails, or if no leader answers.
+async fn if_available<T>(has_leader: bool, request: impl Future<Output = Result<T, ApiError>>) -> Option<T> {
+    if !has_leader {
+        return None;
+    }
+    tokio::time::timeout(PART_WAIT, request).await.ok()?.ok()
+}
+
+/// Whether this node has had no leader for longer than an election takes. It does not wait for one.
+pub(super) async fn is_leaderless(request: &PageRequest) -> Result<bool, ApiError> {
+    Ok(request.call_public(Read, "sys/health", json!({})).await?["ha_connection_healthy"] == false)
+}
+
+/// Returns the answer of `sys/ha/nodes`. It is empty if this node finds no leader.
+async fn read_nodes(request: &PageRequest) -> Result<SecretJson, ApiError> {
+    request.token()?;
+    if is_leaderless(request).await? {
+        return Ok(SecretJson::default());
+    }
+    match tokio::time::timeout(NODES_WAIT, request.read(NODES_PATH)).await {
+        Err(_) | Ok(Err(ApiError::NoLeaderBecause(_))) => Ok(SecretJson::default()),
+        Ok(answer) => answer,
+    }
+}
+
+/// Shows the cluster as this node sees it.
+pub(super) async fn show(request: Arc<PageRequest>) -> PageResult {
+    show_with(&request, None).await
+}
+
+async fn show_with(request: &PageRequest, mut error: Option<ApiError>) -> PageResult {
+    let (cluster, status) = (read_nodes(request).await?, request.read("sys/seal-status").await?);
+    let has_leader = leader_of(&cluster).is_some();
+    let read = async |path| if_available(has_leader, request.read(path)).await.unwrap_or_default();
+    let autopilot = read("sys/storage/raft/autopilot/state").await;
+    let mut details = None;
+    if request.query("view") != "live" {
+        let mut stop_safety = None;
+        if !request.query("stop").is_empty() {
+            match request.call(Read, SAFE_TO_STOP_PATH, json!({ "node": request.query("stop") })).await {
+                Ok(safety) => stop_safety = Some(safety),
+                Err(failure) => error = Some(failure),
+            }
+        }
+        let paths = [SNAPSHOT_PATH, STEP_DOWN_PATH];
+        details = Some(Details {
+            seals: request.read("sys/seal-backend-status").await?,
+            metrics: read("sys/metrics").await,
+            cluster_keys: read("sys/storage/raft/keys").await,
+            capabilities: if_available(has_leader, request.capabilities(&paths)).await,
+            stop_safety,
+        });
+    }
+    let page = ClusterPage { request, cluster: &cluster, status: &status, autopilot: &autopilot, details };
+    request.show_with(error, "Cluster", &page)
+}
+
+/// Makes the leader step down. The user names it, so a repeated form does not hit the next leader.
+pub(super) async fn step_down(request: Arc<PageRequest>) -> PageResult {
+    let stepped_down = async {
+        let cluster = request.read(NODES_PATH).await?;
+        let leader = leader_of(&cluster).ok_or_else(|| ApiError::invalid("The cluster has no leader."))?;
+        request.check_confirmation(leader.text("node_id"))?;
+        if cluster.items("nodes").len() == 1 {
+            return Err(ApiError::invalid("The cluster has no other node that could lead."));
+        }
+        request.write(STEP_DOWN_PATH, json!({})).await
+    };
+    match stepped_down.await {
+        Ok(_) => redirect("/ui/cluster?done=stepped-down"),
+        Err(error) => show_with(&request, Some(error)).await,
+    }
+}
+
+/// Sends a snapshot of the vault as a file.
+pub(super) async fn download_snapshot(request: Arc<PageRequest>) -> PageResult {
+    let chunks = match request.call_raw(Read, SNAPSHOT_PATH, json!({})).await?.result? {
+        ResponseBody::Download(snapshot) => snapshot.take(),
+        _ => None,
+    };
+    let chunks = chunks.ok_or_else(|| ApiError::internal("saving a snapshot", &"the answer has no file"))?;
+    let time: String = rfc3339(wall_ms()).chars().filter(char::is_ascii_digit).take(14).collect();
+    download(&format!("keystead-{time}.snap"), Body::from_stream(stream(chunks)))
+}
