@@ -6,6 +6,7 @@ use keystead_drill::Drill;
 use keystead_drill::measurement::{Measurement, Verdict, age, seconds};
 
 use super::DrillRun;
+use crate::api::STYLE;
 
 const WIDTH: f64 = 860.0;
 const HEIGHT: f64 = 170.0;
@@ -19,8 +20,6 @@ const TICKS: [u32; 5] = [1, 10, 100, 1_000, 10_000];
 const HIGHEST_MS: f64 = 20_000.0;
 /// Text for a value that a drill has not measured.
 const MISSING: &str = "n/a";
-
-const STYLE: &str = include_str!("page.css");
 
 /// Returns the word for a verdict.
 pub fn verdict(verdict: Verdict) -> &'static str {
@@ -80,12 +79,12 @@ pub fn render(run: &DrillRun) -> String {
     };
     format!(
         "<!doctype html><html lang=en><meta charset=utf-8><meta name=viewport content=\"width=device-width\">\
-         <title>Keystead failover drill {time}</title><style>{STYLE}</style><h1>Failover drill</h1>{summary}\
+         <title>Keystead failover drill {time}</title><style>{STYLE}</style><main class=report><h1>Failover drill</h1>{summary}\
          <p>Started at {time}, with Keystead {version}. {cluster}</p>\
-         <table><tr><th>Drill<th>Verdict<th>Without writes (RTO)<th>Data lost (RPO)<th>Slowest request\
-         <th>Failed requests<th>All nodes back{rows}</table>\
+         <div class=card><table><thead><tr><th>Drill<th>Verdict<th>Without writes (RTO)<th>Data lost (RPO)<th>Slowest request\
+         <th>Failed requests<th>All nodes back<tbody>{rows}</table></div>\
          <p class=note>Each dot below is a write: when it ended, and how long it took. Red dots failed. The shaded \
-         area is the longest time without an acknowledged write.</p>{sections}</html>\n",
+         area is the longest time without an acknowledged write.</p>{sections}</main></html>\n",
         summary = summary(run),
         time = run.start_time(),
         version = escape(&run.version),
@@ -137,7 +136,7 @@ fn section(drill: &Measurement) -> String {
     let fault = drill.drill.parse::<Drill>().map(Drill::fault).unwrap_or_default();
     let class = class(drill.verdict);
     let mut html = format!(
-        "<h2>{}: {fault} <span class={class}>{}</span></h2>",
+        "<section class=card><h2>{}: {fault} <span class={class}>{}</span></h2>",
         escape(&drill.drill),
         verdict(drill.verdict)
     );
@@ -171,7 +170,7 @@ fn section(drill: &Measurement) -> String {
     if !drill.samples.is_empty() {
         html.push_str(&plot(drill));
     }
-    html
+    html + "</section>"
 }
 
 /// Draws the writes of a drill over time as SVG, with a logarithmic axis for their duration.
@@ -181,17 +180,20 @@ fn plot(drill: &Measurement) -> String {
     let x = |ms: u32| LEFT + f64::from(ms) / f64::from(end) * (WIDTH - LEFT - 16.0);
     let floor = HEIGHT - BOTTOM;
     let y = |ms: f64| floor - ms.clamp(1.0, HIGHEST_MS).log10() / HIGHEST_MS.log10() * (floor - TOP);
-    let mut svg = format!("<svg viewBox=\"0 0 {WIDTH} {HEIGHT}\" role=img>");
+    let mut svg = format!(
+        "<svg class=plot viewBox=\"0 0 {WIDTH} {HEIGHT}\" role=img aria-label=\"Duration of each write\">"
+    );
     if let Some((from, to)) = drill.outage_ms {
-        let colour = if drill.misses_rto() { "#fbe4e2" } else { "#e8edf3" };
-        let _ = write!(svg, "<path fill={colour} d=\"M{:.1} {TOP}V{floor}H{:.1}V{TOP}z\" />", x(from), x(to));
+        let class = if drill.misses_rto() { "outage bad" } else { "outage" };
+        let _ =
+            write!(svg, "<path class=\"{class}\" d=\"M{:.1} {TOP}V{floor}H{:.1}V{TOP}z\" />", x(from), x(to));
     }
     for tick in TICKS {
         let label = if tick < 1_000 { format!("{tick} ms") } else { seconds(tick) };
         let at = y(f64::from(tick));
         let _ = write!(
             svg,
-            "<path d=\"M{LEFT} {at:.1}H{WIDTH}\" stroke=#dde3ea /><text x=0 y={:.1}>{label}</text>",
+            "<path d=\"M{LEFT} {at:.1}H{WIDTH}\" class=tick /><text x=0 y={:.1}>{label}</text>",
             at + 4.0
         );
     }
@@ -200,8 +202,8 @@ fn plot(drill: &Measurement) -> String {
         let _ =
             write!(svg, "<text x={:.1} y={} text-anchor=middle>{}</text>", x(ms), HEIGHT - 6.0, seconds(ms));
     }
-    for (colour, size, good) in [("#2f6fb7", 3, true), ("#b3261e", 6, false)] {
-        let _ = write!(svg, "<path fill=none stroke-linecap=round stroke-width={size} stroke={colour} d=\"");
+    for (class, size, good) in [("info", 3, true), ("bad", 6, false)] {
+        let _ = write!(svg, "<path class=\"writes {class}\" stroke-width={size} d=\"");
         for (ended, took, _) in drill.samples.iter().filter(|sample| sample.2 == good) {
             let _ = write!(svg, "M{:.1} {:.1}h0", x(*ended), y(*took));
         }
@@ -215,7 +217,7 @@ fn plot(drill: &Measurement) -> String {
         let Some(at) = at.map(x) else { continue };
         let _ = write!(
             svg,
-            "<path stroke=#1c2430 stroke-dasharray={dashes} d=\"M{at:.1} {TOP}V{floor}\" />\
+            "<path class=mark stroke-dasharray={dashes} d=\"M{at:.1} {TOP}V{floor}\" />\
              <text x={at:.1} y=12 text-anchor={anchor}>{label}</text>"
         );
     }
