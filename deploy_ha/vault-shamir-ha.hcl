@@ -41,3 +41,4 @@ listener "tcp" {
 api_addr        = "https://${VAULT_FQDN}:8200"
 cluster_addr    = "https://${VAULT_FQDN}:8201"
 audit_directory = "${LOG_DIR}"
+ui              = true

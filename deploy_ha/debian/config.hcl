@@ -21,6 +21,7 @@ listener "tcp" {
 }
 api_addr     = "http://127.0.0.1:8200"
 cluster_addr = "https://127.0.0.1:8201"
+ui           = true
 
 # For other machines, replace the lines above. `keystead tls cert` makes certificates.
 #listener "tcp" {

@@ -70,6 +70,7 @@ metadata:
     component: server
 data:
   config.hcl: |
+    ui = true
     storage "raft" {
       retry_join {
         leader_api_addr = "https://keystead-0.keystead-internal.keystead.svc:8200"
@@ -277,7 +278,7 @@ spec:
         app.kubernetes.io/name: keystead
         component: server
       annotations:
-        checksum/config: 146fff09d8712756b25eefc067230a872121a22f84d8a5e23b95ad9c42393a5c
+        checksum/config: ba9241e9ce04f3451aa9728acf5ad1e674a8f95d075716591b374b67691e8a22
     spec:
       serviceAccountName: keystead
       affinity:

@@ -65,7 +65,7 @@ withoutEffect:
 refused:
   injector.enabled: &agent >-
     This chart has only the server. Set it to false. Install this part from Vault's chart with
-    global.externalVaultAddr, and let it log in with AppRole: Keystead has no Kubernetes auth method.
+    global.externalVaultAddr, and let it log in with the Kubernetes auth method.
   csi.enabled: *agent
   global.externalVaultAddr: &external This chart has only the server. Use Vault's chart for the clients of another server.
   injector.externalVaultAddr: *external

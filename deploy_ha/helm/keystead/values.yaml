@@ -44,6 +44,7 @@ server:
       # Configuration file of all nodes. The chart sets the node id, the data directory and the
       # addresses with environment variables, which override this file.
       config: |
+        ui = true
         storage "raft" {
           {{- range until (include "keystead.replicas" . | int) }}
           retry_join {
@@ -237,7 +238,7 @@ server:
       - ports: [{ port: 8200 }]
     egress: []
 
-# A further service, NAME-ui. It serves the API: Keystead has no web interface.
+# A further service, NAME-ui. It serves the web console and the API.
 ui:
   enabled: false
   serviceType: ClusterIP

@@ -86,7 +86,7 @@
 - {{ $source }} has {{ with $settings.storage }}storage "{{ . }}"{{ else }}no storage{{ end }}, which cannot work here. Use storage "raft".
 {{- end }}
 {{- range $settings.seals }}
-{{- if has . (list "azurekeyvault" "gcpckms" "ocikms" "alicloudkms" "kmip") }}
+{{- if has . (list "azurekeyvault" "gcpckms" "ocikms" "alicloudkms" "kmip" "static") }}
 - The seal "{{ . }}" is not supported. Use awskms, transit or pkcs11, or remove it to use unseal keys.
 {{- end }}
 {{- end }}
@@ -139,9 +139,6 @@
 {{- if and $config (ne $path $settings.source) }}
 - {{ $path }}: another mode is enabled
 {{- end }}
-{{- end }}
-{{- if .Values.ui.enabled }}
-- ui.enabled: Keystead has no web interface. The service {{ include "keystead.fullname" . }}-ui serves the API.
 {{- end }}
 {{- if regexMatch `\bauto_join\b` $settings.code }}
 - auto_join in {{ $settings.source }}: name each pod with leader_api_addr, or run `keystead operator raft join`
