@@ -54,7 +54,7 @@ const WRITES: &[&str] = &[
     "once DELETE transit/keys/@/scheduled",
     "once POST transit/keys/@/cancel-deletion",
     "once DELETE transit/keys/@",
-    r#"POST transit/restore/@ {"force":true,"backup":"eyJwb2xpY3kiOnsidHlwZSI6OCwibGF0ZXN0X3ZlcnNpb24iOjEsImtleXMiOnsiMSI6eyJrZXkiOiJBQUFBQUFBQUFBQUFBQUFBQUFBQUFBPT0ifX19fQ=="}"#,
+    r#"POST transit/restore/@ {"force":true,"backup":"eyJwb2xpY3kiOnsidHlwZSI6OCwibGF0ZXN0X3ZlcnNpb24iOjEsImtleXMiOnsiMSI6eyJrZXkiOiJBQUFBQUFBQUFBQUFBQUFBQUFBQUFBPT0iLCJ0aW1lIjoiMjAyNi0wMS0wMVQwMDowMDowMFoifX19fQ=="}"#,
     r#"once POST transit/keys/public-@/import {"type":"ed25519","public_key":"-----BEGIN PUBLIC KEY-----\nMCowBQYDK2VwAyEAFMv+aKC4wm8xsCuuqH0kO/Ftu4tiPTBmhr80PXvWcWk=\n-----END PUBLIC KEY-----\n"}"#,
     r#"POST transit/config/keys {"disable_upsert":false}"#,
     r#"POST transit/cache-config {"size":500}"#,

@@ -75,10 +75,10 @@ async fn an_unknown_configuration_key_names_the_nearest_one() {
 
 #[tokio::test]
 async fn an_unsupported_configuration_key_is_a_warning() {
-    let cluster = prepared(|_, config| config.lines.push("ui = true".into())).await;
+    let cluster = prepared(|_, config| config.lines.push("raw_storage_endpoint = true".into())).await;
     cluster.at(0).start().await.unwrap();
     let log = cluster.at(0).log();
-    assert!(log.contains("ui"), "{log}");
+    assert!(log.contains("raw_storage_endpoint has no effect"), "{log}");
 }
 
 #[tokio::test]
