@@ -6,10 +6,10 @@ mod editing;
 mod key_holders;
 mod security;
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
-use keystead_chaos::{Builder, Client, Cluster, Node, Response};
+use keystead_chaos::{Builder, Client, Cluster, Node, Response, wait};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
 
@@ -84,6 +84,15 @@ fn assert_page(page: &Response, status: u16, text: &str) {
         page.status,
         page.text()
     );
+}
+
+/// Loads a page until it has a text.
+async fn wait_for_page(browser: &Browser, url: &str, text: &str) -> Response {
+    let load = || async {
+        let page = browser.get(url).await;
+        if page.text().contains(text) { Ok(page) } else { Err(page.text()) }
+    };
+    wait::until(text, Duration::from_secs(60), load).await.unwrap()
 }
 
 /// Sends an API request with the root token. Returns the document of its response.

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::{Browser, api, assert_page, token_with, with_console};
+use super::{Browser, api, assert_page, token_with, wait_for_page, with_console};
 use crate::common::{one_node, three_nodes};
 
 const NEW_SECRET: [(&str, &str); 5] =
@@ -27,8 +27,9 @@ async fn a_session_works_on_every_node_but_not_for_the_api() {
 
     let mut browser = Browser::logged_in(cluster.at(0), token).await;
     for node in cluster.nodes() {
-        let page = browser.moved_to(node).get("/ui/cluster").await;
-        assert_page(&page, 200, "It tolerates the failure of 1 node.");
+        let page =
+            wait_for_page(&browser.moved_to(node), "/ui/cluster", "It tolerates the failure of 1 node.")
+                .await;
         assert_eq!(page.header("cache-control"), Some("no-store"));
         assert!(page.header("content-security-policy").unwrap().contains("frame-ancestors 'none'"));
     }
@@ -162,14 +163,6 @@ async fn the_cluster_page_explains_a_lost_quorum() {
     let cluster = with_console(three_nodes()).ready().await.unwrap();
     let browser = Browser::logged_in(cluster.at(0), &cluster.keys().root_token).await;
     cluster.kill_together(&[1, 2]).unwrap();
-    keystead_chaos::wait::until(
-        "the page to show the lost quorum",
-        std::time::Duration::from_secs(30),
-        || async {
-            let page = browser.get("/ui/cluster").await.text();
-            if page.contains("No leader") && page.contains("needs a majority") { Ok(()) } else { Err(page) }
-        },
-    )
-    .await
-    .unwrap();
+    let page = wait_for_page(&browser, "/ui/cluster", "needs a majority").await;
+    assert_page(&page, 200, "No leader");
 }
