@@ -82,6 +82,25 @@ async fn an_editor_notices_that_its_object_was_deleted() {
 }
 
 #[tokio::test]
+async fn a_token_that_cannot_read_must_agree_to_overwrite() {
+    let cluster = with_console(one_node()).ready().await.unwrap();
+    api(&cluster, "PUT", "sys/mounts/old", json!({ "type": "kv" })).await;
+    api(&cluster, "PUT", "old/db", json!({ "password": "first" })).await;
+    let token = token_with(&cluster, r#"path "old/*" { capabilities = ["create", "update"] }"#).await;
+    let mut browser = Browser::logged_in(cluster.at(0), &token).await;
+    let stored = async || api(&cluster, "GET", "old/db", Value::Null).await["data"]["password"].clone();
+    let (url, mut form) = ("/ui/secrets/old/?view=new", [&edit("0", "mine")[..], &[("name", "db")]].concat());
+    let refused = browser.post(url, &form).await;
+    assert_page(&refused, 400, "may exist, but your token may not read it");
+    assert_eq!(stored().await, "first");
+
+    let revision = hidden_field(&refused, "replaced_revision");
+    form.push(("replaced_revision", &revision));
+    assert_eq!(browser.post(url, &form).await.status, 303);
+    assert_eq!(stored().await, "mine");
+}
+
+#[tokio::test]
 async fn an_ended_session_keeps_the_input() {
     let cluster = with_console(one_node()).ready().await.unwrap();
     let token = token_with(&cluster, r#"path "secret/*" { capabilities = ["create"] }"#).await;

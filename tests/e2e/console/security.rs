@@ -132,6 +132,33 @@ async fn logging_out_revokes_only_a_token_of_the_login() {
 }
 
 #[tokio::test]
+async fn a_new_login_revokes_the_token_of_the_previous_one() {
+    let cluster = with_console(one_node()).ready().await.unwrap();
+    api(&cluster, "PUT", "sys/auth/userpass", json!({ "type": "userpass" })).await;
+    api(&cluster, "PUT", "auth/userpass/users/ana", json!({ "password": "right" })).await;
+    let form = [("method", "userpass"), ("username", "ana"), ("password", "right")];
+    let mut browser = Browser::at(cluster.at(0));
+    browser.post("/ui/login", &form).await;
+    let with_first_cookie = browser.clone();
+    assert_eq!(with_first_cookie.get("/ui/secrets").await.status, 200);
+    browser.post("/ui/login", &form).await;
+    assert_eq!(with_first_cookie.get("/ui/secrets").await.status, 303);
+    assert_eq!(browser.get("/ui/secrets").await.status, 200);
+}
+
+#[tokio::test]
+async fn custom_headers_cannot_weaken_the_security_policy() {
+    let line = r#"custom_response_headers { "default" = { "Content-Security-Policy" = ["default-src *"] } }"#;
+    let builder = one_node().configure(move |_, config| config.listener_lines.push(line.to_owned()));
+    let cluster = with_console(builder).ready().await.unwrap();
+    let browser = Browser::at(cluster.at(0));
+    let of_api = browser.get("/v1/sys/seal-status").await;
+    assert_eq!(of_api.header("content-security-policy"), Some("default-src *"));
+    let page = browser.get("/ui/login").await;
+    assert!(page.header("content-security-policy").unwrap().starts_with("default-src 'none'"));
+}
+
+#[tokio::test]
 async fn an_oidc_callback_needs_the_cookie_of_its_own_login() {
     let cluster = with_console(one_node()).ready().await.unwrap();
     let mut browser = Browser::at(cluster.at(0));
