@@ -60,8 +60,7 @@ pub trait Application: Send + Sync + 'static {
     /// Computes the MAC of the directory with the key `K_directory`; `None` while sealed.
     fn directory_mac(&self, bytes: &[u8]) -> Option<[u8; 32]>;
     /// Called with the records that an entry changed, before the entry counts as applied.
-    /// Returns whether access rules changed: a token, a policy or a mount.
-    fn on_applied(&self, changed: &[RecordKey]) -> bool;
+    fn on_applied(&self, changed: &[RecordKey]);
     /// Called after a snapshot or a restore has replaced the whole state.
     /// The index is published as applied only afterwards.
     fn on_state_replaced(&self);

@@ -29,9 +29,6 @@ pub trait Consensus: Send + Sync + 'static {
     /// Waits until the local state includes every write that was acknowledged before the call.
     /// Works on the leader and on a standby.
     fn read_barrier(&self) -> BoxFuture<'_, Result<ReadBarrier, ReadError>>;
-    /// Waits until the local state includes every acknowledged change of access rules.
-    /// These are tokens, policies and mounts. Other data may be older.
-    fn stale_read_barrier(&self) -> BoxFuture<'_, Result<ReadBarrier, ReadError>>;
     /// Returns whether the barrier was still valid after the read.
     /// To be called before the answer is sent.
     fn confirm_read(&self, barrier: &ReadBarrier) -> bool;

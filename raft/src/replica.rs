@@ -263,11 +263,7 @@ impl Consensus for Replica {
     }
 
     fn read_barrier(&self) -> BoxFuture<'_, Result<ReadBarrier, ReadError>> {
-        Box::pin(self.read_index.barrier(false))
-    }
-
-    fn stale_read_barrier(&self) -> BoxFuture<'_, Result<ReadBarrier, ReadError>> {
-        Box::pin(self.read_index.barrier(true))
+        Box::pin(self.read_index.barrier())
     }
 
     fn confirm_read(&self, barrier: &ReadBarrier) -> bool {

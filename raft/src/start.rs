@@ -28,7 +28,7 @@ use crate::{
     leadership::{
         monitor::{LeaderContact, LeadershipMonitor},
         node_status::LocalStatus,
-        read_index::{AccessChanges, ReadContext, ReadIndex},
+        read_index::{ReadContext, ReadIndex},
         transfer::LeadershipTransfers,
     },
     log::{
@@ -286,9 +286,6 @@ async fn start(config: ReplicaConfig, requests: runtime::Handle) -> Result<Repli
     clock.raise_to(state.applied().cluster_time_ms);
     let fence = Arc::new(Fence::default());
     let applied_index = state.applied().log_id.map_or(0, |id| id.index);
-    // Any entry before this start may have changed access rules.
-    let access_changes = Arc::new(AccessChanges::default());
-    access_changes.record(applied_index);
     let (removed_sender, removed) = watch::channel(0);
     state.set_observer(Arc::new(StateObserver {
         fence: fence.clone(),
@@ -298,7 +295,6 @@ async fn start(config: ReplicaConfig, requests: runtime::Handle) -> Result<Repli
         clock: clock.clone(),
         removed: removed_sender,
         tls: tls.clone(),
-        access_changes: access_changes.clone(),
         cluster_epoch,
         raft_id: identity.raft_id,
     }));
@@ -348,7 +344,6 @@ async fn start(config: ReplicaConfig, requests: runtime::Handle) -> Result<Repli
         applied: applied.clone(),
         transfers: transfers.clone(),
         announced,
-        access_changes,
     });
 
     let connections = Arc::new(Connections::default());

@@ -219,10 +219,6 @@ impl Consensus for TestReplica {
         })
     }
 
-    fn stale_read_barrier(&self) -> BoxFuture<'_, Result<ReadBarrier, ReadError>> {
-        self.read_barrier()
-    }
-
     fn confirm_read(&self, _barrier: &ReadBarrier) -> bool {
         true
     }

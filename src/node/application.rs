@@ -2,12 +2,12 @@
 
 use bytes::Bytes;
 use keystead_raft::{Application, BoxFuture, Consensus as _, Peer, TagCheck};
-use keystead_storage::{FolderKey, RecordKey};
+use keystead_storage::RecordKey;
 use zeroize::Zeroizing;
 
 use super::{VaultNode, key_holders::break_glass};
 use crate::{
-    barrier::{LogTag, MountId},
+    barrier::LogTag,
     state::records,
 };
 
@@ -71,7 +71,7 @@ impl Application for VaultNode {
         self.keys.signing().map(|keys| keys.directory_mac(bytes))
     }
 
-    fn on_applied(&self, changed: &[RecordKey]) -> bool {
+    fn on_applied(&self, changed: &[RecordKey]) {
         if changed.contains(&records::keyring_key()) {
             self.reload_keys();
         }
@@ -88,9 +88,6 @@ impl Application for VaultNode {
         if let Some(core) = self.core() {
             core.invalidate(changed);
         }
-        // The vault's own records are below one folder.
-        let own = FolderKey::root(MountId::VAULT.0);
-        changed.iter().any(|key| key.as_bytes().starts_with(own.as_bytes()))
     }
 
     fn on_state_replaced(&self) {

@@ -4,17 +4,8 @@
 //! suspended machine or the option to trust no clock cost a round of acknowledgements instead. A
 //! standby requests the leader's index, in one exchange for all waiting reads, and waits until it
 //! has applied that entry.
-//!
-//! A stale read makes the same exchange and waits only for the last change of access rules. So
-//! revoked tokens and changed policies take effect at once, while the data may be older.
 
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use keystead_storage::Safety;
@@ -32,21 +23,6 @@ use crate::{
 };
 
 type Waiter = oneshot::Sender<Result<ReadBarrier, ReadError>>;
-
-/// Index of the last applied entry that changed access rules: a token, a policy or a mount.
-#[derive(Debug, Default)]
-pub(crate) struct AccessChanges(AtomicU64);
-
-impl AccessChanges {
-    /// Records the index of an entry that changed access rules, or may have changed them.
-    pub(crate) fn record(&self, index: u64) {
-        self.0.fetch_max(index, Ordering::AcqRel);
-    }
-
-    fn last(&self) -> u64 {
-        self.0.load(Ordering::Acquire)
-    }
-}
 
 /// Dependencies of [`ReadIndex`].
 pub(crate) struct ReadContext {
@@ -66,8 +42,6 @@ pub(crate) struct ReadContext {
     pub transfers: Arc<LeadershipTransfers>,
     /// Commit index that this node announced to its followers.
     pub announced: Arc<AnnouncedCommit>,
-    /// Last change of access rules.
-    pub access_changes: Arc<AccessChanges>,
 }
 
 /// Confirms linearizable reads on any node (Raft dissertation, section 6.4).
@@ -75,8 +49,6 @@ pub(crate) struct ReadContext {
 pub(crate) struct ReadIndex {
     context: Arc<ReadContext>,
     exchange: Arc<Exchange>,
-    /// Separate, so that stale reads do not wait for linearizable ones.
-    stale_exchange: Arc<Exchange>,
 }
 
 /// Reads that share the next exchange with the leader.
@@ -90,16 +62,12 @@ struct Exchange {
 impl ReadIndex {
     /// Creates the handler of linearizable reads of a node.
     pub(crate) fn new(context: ReadContext) -> Self {
-        Self { context: Arc::new(context), exchange: Arc::default(), stale_exchange: Arc::default() }
+        Self { context: Arc::new(context), exchange: Arc::default() }
     }
 
-    fn exchange(&self, stale: bool) -> &Exchange {
-        if stale { &self.stale_exchange } else { &self.exchange }
-    }
-
-    /// Waits until all acknowledged writes are applied here; if `stale`, only access rule changes.
+    /// Waits until all acknowledged writes are applied here.
     /// Writes that are acknowledged after the call do not count.
-    pub(crate) async fn barrier(&self, stale: bool) -> Result<ReadBarrier, ReadError> {
+    pub(crate) async fn barrier(&self) -> Result<ReadBarrier, ReadError> {
         if self.context.view.local_status.is_sealed() {
             return Err(ReadError::Sealed);
         }
@@ -108,12 +76,12 @@ impl ReadIndex {
         }
         let (sender, barrier) = oneshot::channel();
         let is_first = {
-            let mut waiting = self.exchange(stale).waiting.lock();
+            let mut waiting = self.exchange.waiting.lock();
             waiting.push(sender);
             waiting.len() == 1
         };
         if is_first {
-            tokio::spawn(self.clone().run_exchange(stale));
+            tokio::spawn(self.clone().run_exchange());
         }
         barrier.await.map_err(|_| ReadError::Stopped("replication is shutting down".into()))?
     }
@@ -122,12 +90,12 @@ impl ReadIndex {
     ///
     /// It runs on the runtime of the requests. After the yield, requests that were ready have
     /// joined, and one message from another thread wakes all of them.
-    async fn run_exchange(self, stale: bool) {
-        let exchange = self.exchange(stale);
+    async fn run_exchange(self) {
+        let exchange = &self.exchange;
         let _in_flight = exchange.in_flight.lock().await;
         tokio::task::yield_now().await;
         let waiters = std::mem::take(&mut *exchange.waiting.lock());
-        let result = self.context.standby_barrier(stale).await;
+        let result = self.context.standby_barrier().await;
         for waiter in waiters {
             // A cancelled request has dropped its receiver.
             drop(waiter.send(result.clone()));
@@ -141,14 +109,12 @@ impl ReadIndex {
     }
 
     /// Answers the ReadIndex request of a standby, on the leader.
-    /// The answer is `index[8] cluster_time_ms[8] last access change[8]`. The access change is read
-    /// last, so it includes all changes up to the index.
+    /// The answer is `index[8] cluster_time_ms[8]`.
     pub(crate) async fn answer(&self) -> Result<Bytes, ReadError> {
         let barrier = self.context.leader_barrier().await?;
-        let mut out = BytesMut::with_capacity(24);
+        let mut out = BytesMut::with_capacity(16);
         out.put_u64(barrier.applied_index);
         out.put_u64(barrier.cluster_time_ms);
-        out.put_u64(self.context.access_changes.last());
         Ok(out.freeze())
     }
 }
@@ -251,7 +217,7 @@ impl ReadContext {
     }
 
     /// Requests the leader's index and waits for it.
-    async fn standby_barrier(&self, stale: bool) -> Result<ReadBarrier, ReadError> {
+    async fn standby_barrier(&self) -> Result<ReadBarrier, ReadError> {
         let leader = self.view.leader().ok_or(ReadError::NoLeader)?;
         let lease = self.view.lease;
         let call = self.pool.call(leader, Channel::ReadIndex, Method::ReadIndex, &[], lease * 2);
@@ -269,9 +235,8 @@ impl ReadContext {
         let malformed = |_| ReadError::NoLeader;
         let index = reader.u64().map_err(malformed)?;
         let cluster_time_ms = reader.u64().map_err(malformed)?;
-        let access_change = reader.u64().map_err(malformed)?;
         self.clock.record_leader_time(cluster_time_ms);
-        let applied_index = self.catch_up(if stale { access_change } else { index }).await?;
+        let applied_index = self.catch_up(index).await?;
         Ok(ReadBarrier { applied_index, cluster_time_ms, own_term: 0, by_lease: false })
     }
 }

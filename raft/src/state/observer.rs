@@ -12,7 +12,6 @@ use crate::{
     application::Application,
     clock::ClusterClock,
     keys::accepted::trust_directory_cas,
-    leadership::read_index::AccessChanges,
     membership::directory::{Directory, DirectoryCache},
 };
 
@@ -32,8 +31,6 @@ pub(crate) struct StateObserver {
     pub removed: watch::Sender<u64>,
     /// TLS configuration whose CAs the directory determines.
     pub tls: Arc<ClusterTls>,
-    /// Records changes of access rules.
-    pub access_changes: Arc<AccessChanges>,
     /// Cluster and epoch of this node.
     pub cluster_epoch: ClusterEpoch,
     /// Raft id of this node.
@@ -58,7 +55,7 @@ impl StateObserver {
 }
 
 impl Observer for StateObserver {
-    fn applied(&self, log_id: LogId, changed: &[RecordKey]) {
+    fn applied(&self, _log_id: LogId, changed: &[RecordKey]) {
         let key = Directory::key();
         if changed.contains(&key) {
             self.reload_directory();
@@ -66,16 +63,12 @@ impl Observer for StateObserver {
         if let Some(state) = self.state.upgrade() {
             self.clock.raise_to(state.applied().cluster_time_ms);
         }
-        if self.application.on_applied(changed) {
-            self.access_changes.record(log_id.index);
-        }
+        self.application.on_applied(changed);
     }
 
     fn replaced(&self, applied: &Applied) {
         self.reload_directory();
         self.clock.raise_to(applied.cluster_time_ms);
-        // A snapshot may have changed access rules.
-        self.access_changes.record(applied.log_id.map_or(0, |id| id.index));
         self.application.on_state_replaced();
     }
 

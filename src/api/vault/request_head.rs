@@ -64,7 +64,7 @@ pub(super) fn parse_head(parts: &Parts, rules: &ListenerRules) -> Result<VaultRe
     request.mfa = codes.map(|text| SecretString::new(text.into_owned())).collect();
     request.wrap_ttl_s = wrap_ttl(headers)?;
     request.no_forward = headers.contains_key("x-vault-no-request-forwarding");
-    let mut context = RequestContext { stale: accepts_stale(headers)?, ..RequestContext::default() };
+    let mut context = RequestContext::default();
     if is_upload(&request) {
         let revoke = fields.get("revoke_tokens").and_then(Value::as_str);
         context.revoke_tokens = revoke.and_then(parse_bool) == Some(true);
@@ -121,21 +121,6 @@ fn token(headers: &HeaderMap) -> Option<SecretString> {
     }
     let bearer = text(headers, header::AUTHORIZATION.as_str())?.strip_prefix("Bearer ")?.trim();
     (!bearer.is_empty()).then(|| SecretString::new(bearer.to_owned()))
-}
-
-/// Whether the client accepts stale data.
-///
-/// Unknown values are refused, because a client must be able to rely on the consistency that it
-/// asks for.
-fn accepts_stale(headers: &HeaderMap) -> Result<bool, ApiError> {
-    let Some(value) = headers.get("x-keystead-consistency") else { return Ok(false) };
-    match value.as_bytes() {
-        b"linearizable" => Ok(false),
-        b"stale" => Ok(true),
-        _ => Err(ApiError::invalid(
-            "X-Keystead-Consistency must be \"linearizable\" (the default) or \"stale\"",
-        )),
-    }
 }
 
 /// Parses `X-Vault-Wrap-TTL`.

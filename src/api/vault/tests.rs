@@ -482,19 +482,6 @@ async fn pages_ask_only_where_that_is_allowed() {
 }
 
 #[tokio::test]
-async fn unknown_consistency_levels_are_refused() {
-    let server = Server::start(leader(), None);
-    server.call("PUT", "/v1/secret/data/a", r#"{"data":{"n":1}}"#).await;
-    for (wish, status) in
-        [("stale", 200), ("linearizable", 200), ("eventual", 400), ("Stale", 400), ("", 400)]
-    {
-        let headers = format!("X-Vault-Token: {ROOT}\r\nX-Keystead-Consistency: {wish}\r\n");
-        let answer = server.send("GET", "/v1/secret/data/a", &headers, b"").await;
-        assert_eq!(answer.status, status, "{wish:?}: {}", answer.body);
-    }
-}
-
-#[tokio::test]
 async fn invalid_logins_count_towards_role_quotas() {
     let server = Server::start(leader(), None);
     server.call("POST", "/v1/sys/auth/approle", r#"{"type":"approle"}"#).await;

@@ -29,8 +29,6 @@ pub struct RequestContext {
     pub revoke_tokens: bool,
     /// The root key of the uploaded snapshot, in base64.
     pub snapshot_root: Option<SecretString>,
-    /// Whether a read may miss the latest writes (`X-Keystead-Consistency: stale`).
-    pub stale: bool,
     /// Whether the listener serves metrics without a token (`unauthenticated_metrics_access`).
     pub unauthenticated_metrics: bool,
     /// Whether clients of this listener need the nonce to discard the unseal shares entered so far.

@@ -326,11 +326,7 @@ impl Core {
         let (mut permit, mut prepared) = (None, None);
         loop {
             let (_, replica) = self.open()?;
-            let barrier = match context.stale {
-                true => replica.stale_read_barrier().await,
-                false => replica.read_barrier().await,
-            };
-            let barrier = match barrier {
+            let barrier = match replica.read_barrier().await {
                 Ok(barrier) => barrier,
                 Err(ReadError::Sealed) => return Err(ApiError::Sealed),
                 Err(ReadError::Behind) => return Err(ApiError::LeaderOnly),

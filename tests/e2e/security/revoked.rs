@@ -3,7 +3,6 @@
 
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use keystead_chaos::{Client, Cluster, wait};
 use serde_json::{Value, json};
 
@@ -104,7 +103,6 @@ async fn assert_revoked_tokens_are_refused_on_every_node(cluster: &Cluster) {
     }
 }
 
-/// Tests linearizable and stale reads.
 async fn assert_isolated_nodes_refuse_revoked_tokens(cluster: &Cluster) {
     for led in [false, true] {
         let leader = cluster.leader().await.unwrap();
@@ -121,13 +119,12 @@ async fn assert_isolated_nodes_refuse_revoked_tokens(cluster: &Cluster) {
             let client = cluster.at(cut).client().with_token(&token).with_timeout(Duration::from_millis(500));
             readers.push((token, client));
         }
-        let read = async |reader: &Client, consistency: &str| {
-            let headers = [("X-Keystead-Consistency", consistency)];
-            let answer = reader.send("GET", "/v1/secret/data/seen", Bytes::new(), &headers).await;
+        let read = async |reader: &Client| {
+            let answer = reader.call("GET", "secret/data/seen", None).await;
             answer.map_or(0, |answer| answer.status)
         };
         for (_, reader) in &readers {
-            assert_eq!(read(reader, "linearizable").await, 200);
+            assert_eq!(read(reader).await, 200);
         }
         cluster.net().isolate(cut);
         let leads = cluster.leader_among(&others, TIMEOUT).await.unwrap();
@@ -138,9 +135,7 @@ async fn assert_isolated_nodes_refuse_revoked_tokens(cluster: &Cluster) {
         let end = Instant::now() + Duration::from_secs(2);
         while Instant::now() < end {
             for (_, reader) in &readers {
-                for consistency in ["linearizable", "stale"] {
-                    assert_ne!(read(reader, consistency).await, 200, "node {cut}, {consistency}");
-                }
+                assert_ne!(read(reader).await, 200, "node {cut}");
             }
         }
         cluster.net().heal();
@@ -148,7 +143,7 @@ async fn assert_isolated_nodes_refuse_revoked_tokens(cluster: &Cluster) {
         for (_, reader) in &readers {
             // The client has a short timeout, so a response may arrive too late.
             wait::until("the reader to be refused", time_limit(TIMEOUT), || async {
-                let status = read(reader, "linearizable").await;
+                let status = read(reader).await;
                 assert_ne!(status, 200, "node {cut}");
                 if status == 403 { Ok(()) } else { Err(status.to_string()) }
             })

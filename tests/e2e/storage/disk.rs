@@ -562,14 +562,14 @@ async fn a_follower_catches_up_after_its_disk_was_full() {
     digests::assert_equal(&cluster).await;
 }
 
-/// Reads the secret `a`. Without headers the read is linearizable.
-async fn read(client: &Client, headers: &[(&str, &str)]) -> Option<Response> {
-    client.send("GET", "/v1/secret/data/a", bytes::Bytes::new(), headers).await.ok()
+/// Reads the secret `a`. The header, which once asked for old data, must have no effect.
+async fn read(client: &Client) -> Option<Response> {
+    let headers = [("X-Keystead-Consistency", "stale")];
+    client.send("GET", "/v1/secret/data/a", bytes::Bytes::new(), &headers).await.ok()
 }
 
 #[tokio::test]
-async fn case_32_stale_reads_use_current_tokens_and_policies() {
-    const STALE: (&str, &str) = ("X-Keystead-Consistency", "stale");
+async fn case_32_a_lagging_standby_serves_no_old_data() {
     let directory = tempfile::tempdir().unwrap();
     let Some((cluster, disks)) = build_on_small_disks(three_nodes().with_net(), directory.path()).await
     else {
@@ -597,20 +597,18 @@ async fn case_32_stale_reads_use_current_tokens_and_policies() {
     }
     root.put("a", &json!({ "n": 1 })).await.unwrap();
     let value = |answer: &Option<Response>| answer.as_ref().map(|answer| answer.data()["data"]["n"].clone());
-    assert_eq!(value(&read(&clients[0].0, &[]).await), Some(json!(1)));
+    assert_eq!(value(&read(&clients[0].0).await), Some(json!(1)));
 
     // With a full disk the standby still knows its leader, but stores no new entries.
     disks[behind].fill_up(0).await;
     wait_for_health(&cluster, behind, &[429], Some("disk of this node is full")).await;
     root.put("a", &json!({ "n": 2 })).await.unwrap();
-    assert_eq!(value(&read(&clients[0].0, &[]).await), Some(json!(2)), "the leader serves the read");
-    let stale = read(&clients[0].0, &[STALE]).await;
-    assert_eq!(value(&stale), Some(json!(1)), "{:?}", stale.map(|answer| answer.text()));
+    assert_eq!(value(&read(&clients[0].0).await), Some(json!(2)), "the leader serves the read");
 
     revoke(&clients[1].1).await;
     policy("deny").await;
     for (client, _) in &clients[..2] {
-        let answer = read(client, &[STALE]).await;
+        let answer = read(client).await;
         assert!(
             answer.is_none_or(|answer| answer.status != 200),
             "the request used a revoked token or an old policy"
@@ -619,7 +617,7 @@ async fn case_32_stale_reads_use_current_tokens_and_policies() {
     disks[behind].clear();
     for (client, _) in &clients {
         wait::until("the standby to catch up", TIMEOUT, || async {
-            match read(client, &[STALE]).await {
+            match read(client).await {
                 Some(answer) if answer.status == 403 => Ok(()),
                 other => Err(format!("{:?}", other.map(|answer| answer.text()))),
             }
@@ -630,9 +628,9 @@ async fn case_32_stale_reads_use_current_tokens_and_policies() {
 
     // An isolated standby cannot check whether a token is still valid, so it must refuse.
     policy("read").await;
-    assert_eq!(read(&clients[2].0, &[STALE]).await.unwrap().status, 200);
+    assert_eq!(read(&clients[2].0).await.unwrap().status, 200);
     cluster.net().isolate(behind);
     revoke(&clients[2].1).await;
-    let cut_off = read(&clients[2].0, &[STALE]).await;
+    let cut_off = read(&clients[2].0).await;
     assert!(cut_off.is_none_or(|answer| answer.status == 503));
 }
