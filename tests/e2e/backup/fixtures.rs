@@ -13,8 +13,11 @@ use crate::common::one_node;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-fn file(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/0777fd3").join(name)
+/// The commits that wrote a fixture.
+const COMMITS: [&str; 2] = ["0777fd3", "6e1e4078"];
+
+fn file(commit: &str, name: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures").join(commit).join(name)
 }
 
 /// One node with the settings of `make.py`.
@@ -24,24 +27,28 @@ fn builder() -> Builder {
 
 #[tokio::test]
 async fn snapshot_of_an_earlier_release_is_restored() {
-    let cluster = builder().start().await.unwrap();
-    let path = file("vault.snap").display().to_string();
-    let restored = cluster.cli(0).run(&["operator", "raft", "snapshot", "restore", &path]).await.unwrap();
-    assert_eq!(restored.code, 0, "{}", restored.stderr);
-    unseal_and_use(&cluster).await;
+    for commit in COMMITS {
+        let cluster = builder().start().await.unwrap();
+        let path = file(commit, "vault.snap").display().to_string();
+        let restored = cluster.cli(0).run(&["operator", "raft", "snapshot", "restore", &path]).await.unwrap();
+        assert_eq!(restored.code, 0, "{}", restored.stderr);
+        unseal_and_use(&cluster, commit).await;
+    }
 }
 
 #[tokio::test]
 async fn data_directory_of_an_earlier_release_is_opened() {
-    let cluster = builder().prepare().await.unwrap();
-    let archive = flate2::read::GzDecoder::new(File::open(file("data.tar.gz")).unwrap());
-    tar::Archive::new(archive).unpack(cluster.at(0).data_dir()).unwrap();
-    cluster.at(0).start().await.unwrap();
-    unseal_and_use(&cluster).await;
+    for commit in COMMITS {
+        let cluster = builder().prepare().await.unwrap();
+        let archive = flate2::read::GzDecoder::new(File::open(file(commit, "data.tar.gz")).unwrap());
+        tar::Archive::new(archive).unpack(cluster.at(0).data_dir()).unwrap();
+        cluster.at(0).start().await.unwrap();
+        unseal_and_use(&cluster, commit).await;
+    }
 }
 
-async fn unseal_and_use(cluster: &Cluster) {
-    let fixture: Value = serde_json::from_reader(File::open(file("fixture.json")).unwrap()).unwrap();
+async fn unseal_and_use(cluster: &Cluster, commit: &str) {
+    let fixture: Value = serde_json::from_reader(File::open(file(commit, "fixture.json")).unwrap()).unwrap();
     let text = |name: &str| fixture[name].as_str().unwrap().to_owned();
     let node = cluster.at(0);
     node.set_token(&text("root_token"));
@@ -58,6 +65,13 @@ async fn unseal_and_use(cluster: &Cluster) {
     let unwrapped = put("sys/wrapping/unwrap", json!({ "token": text("wrapping_token") })).await;
     assert_eq!(unwrapped.data()["mount"], "v1");
 
+    if fixture.get("ciphertext").is_some() {
+        let decrypted = put("transit/decrypt/orders", json!({ "ciphertext": text("ciphertext") })).await;
+        assert_eq!(decrypted.data()["plaintext"], "aGVsbG8=");
+        let signed = json!({ "input": "aGVsbG8=", "signature": text("signature") });
+        assert_eq!(put("transit/verify/signer", signed).await.data()["valid"], true);
+    }
+
     let mut tokens = vec![text("service_token"), text("batch_token")];
     for (path, body) in [
         ("auth/approle/login", json!({ "role_id": "web", "secret_id": "lasting" })),
@@ -68,8 +82,8 @@ async fn unseal_and_use(cluster: &Cluster) {
         tokens.push(response["auth"]["client_token"].as_str().unwrap().to_owned());
     }
     assert_eq!(put("auth/userpass/login/locked", json!({ "password": "correct" })).await.status, 400);
-    tokens.push(log_in_with_certificate(cluster, "web").await.unwrap());
-    assert_eq!(log_in_with_certificate(cluster, "revoked").await, None);
+    tokens.push(log_in_with_certificate(cluster, commit, "web").await.unwrap());
+    assert_eq!(log_in_with_certificate(cluster, commit, "revoked").await, None);
     for token in tokens {
         let client = node.client().with_token(token);
         assert_eq!(client.call("GET", "v1/app", None).await.unwrap().status, 200);
@@ -101,8 +115,8 @@ fn contains(found: &Value, expected: &Value) -> bool {
 }
 
 /// Returns the token of a login. `None` if it is refused.
-async fn log_in_with_certificate(cluster: &Cluster, name: &str) -> Option<String> {
-    let path = |name: String| file(&name).display().to_string();
+async fn log_in_with_certificate(cluster: &Cluster, commit: &str, name: &str) -> Option<String> {
+    let path = |name: String| file(commit, &name).display().to_string();
     let cli = cluster.cli(0).with("VAULT_CLIENT_CERT", path(format!("{name}.pem")));
     let cli = cli.with("VAULT_CLIENT_KEY", path(format!("{name}-key.pem")));
     let login = cli.run(&["write", "-force", "-field=token", "auth/cert/login"]).await.unwrap();
