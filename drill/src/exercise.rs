@@ -367,7 +367,7 @@ impl<'a> Exercise<'a> {
         }
         let cluster = &self.site.cluster;
         self.report("writing");
-        self.wait_for_writes().await?;
+        self.load.wait_for_writes(WRITES).await?;
         // A restore loses the writes after its snapshot.
         let mut saved = None;
         if self.drill == Drill::Restore {
@@ -383,7 +383,7 @@ impl<'a> Exercise<'a> {
         self.wait_for_health().await?;
         cluster.wait_for_voters(NODES.len(), WAIT_TIMEOUT).await?;
         self.measured.borrow_mut().recovered_ms = Some(millis(self.load.elapsed() - fault));
-        self.wait_for_writes().await?;
+        self.load.wait_for_writes(WRITES).await?;
         let history = self.stop_load().await?;
         self.report("reading all writes back");
         let lost = saved.unwrap_or(history).lost(cluster, &NODES).await?;
@@ -449,7 +449,7 @@ impl<'a> Exercise<'a> {
         std::fs::rename(&store, &away).map_err(Error::io("making the HSM unavailable"))?;
         standby.kill();
         standby.start().await?;
-        self.wait_for_writes().await?;
+        self.load.wait_for_writes(WRITES).await?;
         std::fs::rename(&away, &store).map_err(Error::io("making the HSM available"))
     }
 
@@ -504,16 +504,6 @@ impl<'a> Exercise<'a> {
             node.wait_for_health(&[200, 429], WAIT_TIMEOUT).await?;
         }
         Ok(())
-    }
-
-    /// Waits for more acknowledged writes.
-    async fn wait_for_writes(&self) -> Result<()> {
-        let due = self.load.acknowledged() + WRITES;
-        wait::until_now("more acknowledged writes", WAIT_TIMEOUT, || {
-            let written = self.load.acknowledged();
-            if written >= due { Ok(()) } else { Err(format!("{written} of {due} writes")) }
-        })
-        .await
     }
 
     /// Stops the writers, waits for their last responses, and returns all writes.

@@ -202,6 +202,18 @@ impl Load {
         self.history.lock().unwrap_or_else(PoisonError::into_inner).count(WriteOutcome::Acknowledged)
     }
 
+    /// Waits for `more` acknowledged writes, however slowly they come.
+    ///
+    /// # Errors
+    /// [`Error::Deadline`] if no write is acknowledged for a minute.
+    pub async fn wait_for_writes(&self, more: usize) -> Result<()> {
+        let due = self.acknowledged() + more;
+        crate::wait::for_count("more acknowledged writes", due, Duration::from_secs(60), || {
+            self.acknowledged()
+        })
+        .await
+    }
+
     /// Returns the writes so far.
     pub fn history(&self) -> History {
         self.history.lock().unwrap_or_else(PoisonError::into_inner).clone()

@@ -46,6 +46,26 @@ pub async fn until_now<T>(
     until(what, at_most, || std::future::ready(look())).await
 }
 
+/// Polls `count` until it has reached `due`. The time `per_step` starts again whenever it rises.
+///
+/// Use it for a fixed amount of work, which takes longer on a slow machine.
+///
+/// # Errors
+/// [`Error::Deadline`] if the count has stopped.
+pub async fn for_count(
+    what: &str,
+    due: usize,
+    per_step: Duration,
+    mut count: impl FnMut() -> usize,
+) -> Result<()> {
+    let mut reached = count();
+    while reached < due {
+        let step = || Some(count()).filter(|now| *now > reached).ok_or_else(|| format!("{reached} of {due}"));
+        reached = until_now(what, per_step, step).await?;
+    }
+    Ok(())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -55,6 +75,14 @@ mod tests {
         let error =
             until_now::<()>("rain", Duration::from_millis(50), || Err("sun".into())).await.unwrap_err();
         assert!(error.to_string().contains("for rain; last seen: sun"), "{error}");
+    }
+
+    #[tokio::test]
+    async fn count_may_take_long_but_must_not_stop() {
+        let mut count = 0..;
+        for_count("work", 5, Duration::ZERO, || count.next().unwrap()).await.unwrap();
+        let error = for_count("work", 5, Duration::ZERO, || 3).await.unwrap_err();
+        assert!(error.to_string().contains("3 of 5"), "{error}");
     }
 
     #[tokio::test]

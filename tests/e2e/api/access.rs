@@ -112,13 +112,10 @@ async fn tokens_are_created_and_revoked_atomically() {
     }
     for _ in 0..2 {
         let leader = cluster.leader().await.unwrap();
-        let before = rounds.load(Ordering::Relaxed);
-        wait::until_now("20 rounds under this leader", time_limit(Duration::from_secs(60)), || {
-            let done = rounds.load(Ordering::Relaxed) - before;
-            if done >= 20 { Ok(()) } else { Err(format!("{done} rounds")) }
-        })
-        .await
-        .unwrap();
+        let done = || rounds.load(Ordering::Relaxed);
+        wait::for_count("20 rounds under this leader", done() + 20, Duration::from_secs(60), done)
+            .await
+            .unwrap();
         cluster.kill_together(&[leader]).unwrap();
         cluster.start_and_unseal(leader).await.unwrap();
     }

@@ -31,12 +31,7 @@ async fn recover(cluster: &Cluster, at: usize, flags: &[&str], input: &str) -> O
 async fn write_load(cluster: &Cluster) -> History {
     let clients: Vec<_> = cluster.nodes().iter().map(|node| node.client()).collect();
     let load = Load::start(&clients, 2, Duration::from_millis(10));
-    wait::until_now("150 acknowledged writes", TIMEOUT * 3, || {
-        let written = load.acknowledged();
-        if written >= 150 { Ok(()) } else { Err(format!("{written} writes")) }
-    })
-    .await
-    .unwrap();
+    load.wait_for_writes(150).await.unwrap();
     load.stop().await
 }
 

@@ -11,7 +11,7 @@ use std::{
 use keystead_chaos::{Cluster, Node, Process, client, ports, wait};
 use serde_json::{Value, json};
 
-const TIMEOUT: Duration = Duration::from_secs(40);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const CONFIG: &str = "sys/storage/raft/snapshot-auto/config";
 
 async fn configure_schedule(node: &Node, name: &str, body: Value) {
@@ -32,6 +32,12 @@ async fn wait_for_status(node: &Node, name: &str, what: &str, good: impl Fn(&Val
     })
     .await
     .unwrap()
+}
+
+/// Waits until a node has stored `due` scheduled snapshots. Each has its own time limit.
+async fn wait_for_snapshots(node: &Node, due: usize) {
+    let stored = || node.log().matches("a scheduled snapshot was stored").count();
+    wait::for_count("scheduled snapshots", due, TIMEOUT, stored).await.unwrap();
 }
 
 fn succeeded(status: &Value) -> bool {
@@ -74,12 +80,7 @@ async fn the_leader_saves_scheduled_snapshots_and_removes_old_ones() {
     let listed = node.call("LIST", CONFIG, None).await.unwrap().ok().unwrap().data();
     assert_eq!(listed["keys"], json!(["daily"]));
     let first = wait_for_status(node, "daily", "a snapshot", succeeded).await;
-    wait::until_now("three scheduled snapshots", TIMEOUT, || {
-        let taken = cluster.at(leader).log().matches("a scheduled snapshot was stored").count();
-        if taken >= 3 { Ok(()) } else { Err(format!("{taken}")) }
-    })
-    .await
-    .unwrap();
+    wait_for_snapshots(cluster.at(leader), 3).await;
     let files = snapshots(&dir);
     assert!(
         (1..=3).contains(&files.len()),
@@ -189,15 +190,11 @@ async fn scheduled_snapshots_go_to_an_s3_store() {
         done["last_snapshot_url"].as_str().unwrap().starts_with("s3://backups/keystead/daily/"),
         "{done}"
     );
+    wait_for_snapshots(node, 4).await;
     wait::until("older ones to be removed", TIMEOUT, || async {
-        let taken = node.log().matches("a scheduled snapshot was stored").count();
         let listed = send("GET", "/backups?list-type=2").await?.text();
         let kept = listed.matches("<Key>keystead/daily/").count();
-        if taken >= 4 && (1..=3).contains(&kept) {
-            Ok(())
-        } else {
-            Err(format!("{taken} taken, {kept} kept"))
-        }
+        if (1..=3).contains(&kept) { Ok(()) } else { Err(format!("{kept} kept")) }
     })
     .await
     .unwrap();

@@ -39,13 +39,7 @@ async fn killed_leaders_lose_no_acknowledged_write() {
     let load = Load::start(&clients, 4, Duration::from_millis(5));
     let mut times = Vec::with_capacity(kills());
     for number in 0..kills() {
-        let before = load.acknowledged();
-        wait::until_now("more acknowledged writes", Duration::from_secs(20), || {
-            let written = load.acknowledged() - before;
-            if written >= 10 { Ok(()) } else { Err(format!("{written} writes")) }
-        })
-        .await
-        .unwrap();
+        load.wait_for_writes(10).await.unwrap();
         times.push(Box::pin(measure_failover(&cluster, number)).await);
     }
     let history = load.stop().await;

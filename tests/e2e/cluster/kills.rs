@@ -9,7 +9,6 @@ use crate::common::storage_writer::Random;
 use keystead_chaos::{
     Cluster, NodeConfig,
     load::{Load, WriteOutcome},
-    wait,
 };
 
 /// Number of rounds.
@@ -65,13 +64,7 @@ async fn kill_at_random(cluster: &Cluster, kills: u64) {
     let load = Load::start(&clients, 4, Duration::from_millis(20));
     let mut processes = 0;
     for _ in 0..kills {
-        let due = load.acknowledged() + 1 + random.below(30) as usize;
-        wait::until_now("more acknowledged writes", Duration::from_secs(30), || {
-            let written = load.acknowledged();
-            if written >= due { Ok(()) } else { Err(format!("{written} of {due} writes")) }
-        })
-        .await
-        .unwrap();
+        load.wait_for_writes(1 + random.below(30) as usize).await.unwrap();
         tokio::time::sleep(Duration::from_micros(random.below(20_000))).await; // independent of the writers' timing
         processes += kill_and_bring_back(cluster, &mut random).await;
     }

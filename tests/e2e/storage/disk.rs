@@ -90,17 +90,6 @@ fn load(cluster: &Cluster) -> Load {
     Load::start(&clients, 3, Duration::from_millis(10))
 }
 
-/// Waits until `writes` more writes are acknowledged.
-async fn wait_for_writes(load: &Load, writes: usize) {
-    let before = load.acknowledged();
-    wait::until_now("more acknowledged writes", TIMEOUT, || match load.acknowledged() - before {
-        more if more >= writes => Ok(()),
-        more => Err(format!("{more} writes")),
-    })
-    .await
-    .unwrap();
-}
-
 /// Waits until a metric of a node has this value.
 async fn wait_for_metric(cluster: &Cluster, at: usize, name: &str, value: &str) {
     wait::until(&format!("{name} {value} on node {at}"), TIMEOUT, || async {
@@ -169,18 +158,18 @@ async fn a_leader_with_a_full_disk_transfers_leadership() {
     let directory = tempfile::tempdir().unwrap();
     let Some((cluster, disks)) = Box::pin(cluster_on_small_disks(directory.path())).await else { return };
     let load = load(&cluster);
-    wait_for_writes(&load, 20).await;
+    load.wait_for_writes(20).await.unwrap();
     let full = cluster.leader().await.unwrap();
     let pid = cluster.at(full).pid();
     disks[full].leave_mib(20);
     let next = wait_for_other_leader(&cluster, full).await;
     wait_for_health(&cluster, full, &[429], Some("disk of this node is almost full")).await;
     wait_for_metric(&cluster, full, "keystead_node_disk_low", "1").await;
-    wait_for_writes(&load, 20).await;
+    load.wait_for_writes(20).await.unwrap();
 
     disks[full].fill_up(0).await;
     wait_for_health(&cluster, full, &[429], Some("disk of this node is full")).await;
-    wait_for_writes(&load, 100).await;
+    load.wait_for_writes(100).await.unwrap();
     assert_eq!(cluster.leader().await.unwrap(), next, "a full follower causes no election");
 
     disks[full].clear();
@@ -221,7 +210,7 @@ async fn reads_and_deletes_work_while_all_disks_are_full() {
         cluster.at(0).put(&format!("kept/{n}"), &json!({ "n": n })).await.unwrap();
     }
     let load = load(&cluster);
-    wait_for_writes(&load, 20).await;
+    load.wait_for_writes(20).await.unwrap();
 
     disks.iter().for_each(|disk| disk.leave_mib(20));
     for at in 0..3 {
@@ -250,7 +239,7 @@ async fn reads_and_deletes_work_while_all_disks_are_full() {
     }
 
     disks.iter().for_each(Disk::clear);
-    wait_for_writes(&load, 20).await;
+    load.wait_for_writes(20).await.unwrap();
     cluster.at(0).call("DELETE", "secret/metadata/kept/3", None).await.unwrap().ok().unwrap();
     assert_healthy(&cluster, load).await;
     assert_eq!(
@@ -304,7 +293,7 @@ async fn a_leader_with_a_hung_disk_transfers_leadership() {
     let cluster =
         Box::pin(three_nodes().configure(Faults::preload).configure(open_metrics).ready()).await.unwrap();
     let load = load(&cluster);
-    wait_for_writes(&load, 20).await;
+    load.wait_for_writes(20).await.unwrap();
     let hung = cluster.leader().await.unwrap();
     let faults = Faults::of(cluster.at(hung)).unwrap();
     faults.set(&[Rule::on(&[FileOp::Sync]).at("/log/").hangs()]).unwrap();
@@ -317,7 +306,7 @@ async fn a_leader_with_a_hung_disk_transfers_leadership() {
     );
     wait_for_metric(&cluster, hung, "keystead_node_disk_slow", "1").await;
     wait_for_health(&cluster, hung, &[200, 429], Some("Writes to the disk of this node hang")).await;
-    wait_for_writes(&load, 50).await;
+    load.wait_for_writes(50).await.unwrap();
     // A write through the node with the hung disk reaches the new leader.
     cluster.at(hung).put("through/the/hung", &json!({ "n": 1 })).await.unwrap();
     assert_eq!(cluster.leader_among(&cluster.others(hung), TIMEOUT).await.unwrap(), next);
@@ -349,7 +338,7 @@ async fn assert_failover_on_disk_fault(cluster: &Cluster, load: &Load, rule: Rul
         write_past_memtable(cluster, failed).await;
     }
     wait_for_other_leader(cluster, failed).await;
-    wait_for_writes(load, 20).await;
+    load.wait_for_writes(20).await.unwrap();
     wait_for_health(
         cluster,
         failed,
@@ -374,7 +363,7 @@ async fn a_failed_sync_or_write_stops_the_node_and_another_leads() {
     let cluster =
         Box::pin(three_nodes().configure(Faults::preload).configure(open_metrics).ready()).await.unwrap();
     let load = load(&cluster);
-    wait_for_writes(&load, 20).await;
+    load.wait_for_writes(20).await.unwrap();
     let faults = [
         (Rule::on(&[FileOp::Sync]).at("/log/").fails(Errno::IO), "log", "sync "),
         // The error may come from the write itself or from the following flush.
@@ -392,7 +381,7 @@ async fn a_write_waits_for_disk_space_that_vanished() {
     let cluster =
         Box::pin(three_nodes().configure(Faults::preload).configure(open_metrics).ready()).await.unwrap();
     let load = load(&cluster);
-    wait_for_writes(&load, 20).await;
+    load.wait_for_writes(20).await.unwrap();
     let pids: Vec<_> = cluster.nodes().iter().map(|node| node.pid()).collect();
     for (half, error) in [("/log/", Errno::NOSPC), ("/state/", Errno::DQUOT)] {
         let full = cluster.leader().await.unwrap();
@@ -402,7 +391,7 @@ async fn a_write_waits_for_disk_space_that_vanished() {
             write_past_memtable(&cluster, full).await;
         }
         wait_for_other_leader(&cluster, full).await;
-        wait_for_writes(&load, 20).await;
+        load.wait_for_writes(20).await.unwrap();
         wait_for_health(&cluster, full, &[429], Some("disk of this node is full")).await;
         assert!(faults.fault_count(0).unwrap() > 0);
         faults.clear().unwrap();

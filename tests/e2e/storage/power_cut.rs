@@ -20,7 +20,7 @@ use std::{
 use crate::common::storage_writer::{Acknowledged, EXIT_COMPLETE, Random, start_check, start_writer};
 use keystead_chaos::{
     load::{Load, WriteOutcome},
-    skip, wait,
+    skip,
 };
 use keystead_storage::{DataDir, LogEngineName};
 
@@ -212,13 +212,7 @@ async fn acknowledged_writes_survive_a_power_failure_of_all_nodes() {
     let load = Load::start(&clients, 4, Duration::from_millis(5));
     let mut random = Random::new(7);
     for n in 0..cuts().1 {
-        let due = load.acknowledged() + 50 + random.below(200) as usize;
-        wait::until_now("more acknowledged writes", TIMEOUT, || {
-            let written = load.acknowledged();
-            if written >= due { Ok(()) } else { Err(format!("{written} of {due} writes")) }
-        })
-        .await
-        .unwrap();
+        load.wait_for_writes(50 + random.below(200) as usize).await.unwrap();
         device.cut(cut_of(n));
         // Writes that a node acknowledges after it has lost its disk are checked too.
         tokio::time::sleep(Duration::from_millis(random.below(500))).await;

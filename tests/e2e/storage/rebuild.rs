@@ -41,16 +41,6 @@ async fn refusal(cluster: &Cluster, at: usize) -> String {
     said
 }
 
-async fn wait_for_writes(load: &Load, more: usize) {
-    let due = load.acknowledged() + more;
-    wait::until_now("more acknowledged writes", Duration::from_secs(30), || {
-        let written = load.acknowledged();
-        if written >= due { Ok(()) } else { Err(format!("{written} of {due} writes")) }
-    })
-    .await
-    .unwrap();
-}
-
 #[tokio::test]
 async fn a_damaged_node_is_rebuilt_without_losing_writes() {
     let cluster =
@@ -59,7 +49,7 @@ async fn a_damaged_node_is_rebuilt_without_losing_writes() {
     let name = cluster.at(damaged).name();
     let clients: Vec<_> = cluster.nodes().iter().map(|node| node.client()).collect();
     let load = Load::start(&clients, 2, Duration::from_millis(20));
-    wait_for_writes(&load, 100).await;
+    load.wait_for_writes(100).await.unwrap();
 
     let running = rebuild(&cluster, damaged, &["-yes"], "").await;
     assert_eq!(running.code, 1, "{}", running.stdout);
@@ -70,7 +60,7 @@ async fn a_damaged_node_is_rebuilt_without_losing_writes() {
     let said = refusal(&cluster, damaged).await;
     assert!(said.contains(&cluster.at(damaged).data_dir().join("log").display().to_string()), "{said}");
     assert!(said.contains("keystead operator raft rebuild") && !said.contains("panicked"), "{said}");
-    wait_for_writes(&load, 50).await;
+    load.wait_for_writes(50).await.unwrap();
 
     let refused = rebuild(&cluster, damaged, &[], "no\n").await;
     assert_eq!((refused.code, refused.stderr.trim()), (1, "Nothing was changed."));
@@ -98,7 +88,7 @@ async fn a_damaged_node_is_rebuilt_without_losing_writes() {
     .await
     .unwrap();
     cluster.wait_for_voters(3, JOIN_TIMEOUT).await.unwrap();
-    wait_for_writes(&load, 50).await;
+    load.wait_for_writes(50).await.unwrap();
     let history = load.stop().await;
     eprintln!("{} writes acknowledged", history.count(WriteOutcome::Acknowledged));
     Box::pin(history.check(&cluster, &[0, 1, 2])).await.unwrap();
