@@ -13,16 +13,24 @@ use crate::{
     cluster_view::ClusterView,
     membership::{directory::DirectoryMember, directory_writer::DirectoryWriter},
     state::spool::Spools,
-    transport::{conn::Method, handshake::Channel, incoming::Connections, pool::Pool},
+    transport::{
+        conn::{CallError, Method},
+        handshake::Channel,
+        incoming::Connections,
+        pool::Pool,
+    },
     types::TypeConfig,
 };
 
 const INTERVAL: Duration = Duration::from_secs(1);
+/// Time limit for a ping. It is long, so that a network that is too slow can be measured.
+const PING_TIMEOUT: Duration = Duration::from_secs(4);
 /// Maximum size of the Raft log before it is purged, in bytes.
 /// On small file systems a sixteenth of their size applies.
 const MAX_LOG_BYTES: u64 = 32 << 20;
 
-/// Pings all members every second, to learn their addresses, free disk space and wall clocks.
+/// Pings all members every second, to learn their addresses, free disk space, wall clocks and
+/// round trips.
 pub(crate) async fn ping_members(view: ClusterView, pool: Arc<Pool>) {
     loop {
         for member in &view.directory.current().members {
@@ -38,9 +46,14 @@ pub(crate) async fn ping_members(view: ClusterView, pool: Arc<Pool>) {
 
 /// Sends one ping to a member and records its free disk space, flushed index and wall clock.
 async fn ping(view: &ClusterView, pool: &Arc<Pool>, id: u64) {
-    let sent = Instant::now();
-    let answer = match pool.call(id, Channel::Control, Method::Ping, &[], INTERVAL).await {
-        Ok(answer) => answer,
+    let call = async {
+        // The time for a new connection is no part of the round trip.
+        pool.get(id, Channel::Control).await.map_err(|error| CallError::NotSent(error.to_string()))?;
+        let sent = Instant::now();
+        pool.call(id, Channel::Control, Method::Ping, &[], PING_TIMEOUT).await.map(|answer| (answer, sent))
+    };
+    let (answer, sent) = match call.await {
+        Ok(answered) => answered,
         Err(error) => {
             tracing::debug!(%error, peer = format!("{id:016x}"), "the peer does not answer");
             return;
@@ -49,9 +62,10 @@ async fn ping(view: &ClusterView, pool: &Arc<Pool>, id: u64) {
     let (numbers, _) = answer.as_chunks::<8>();
     let [free_bytes, flushed_index, wall_ms] = numbers else { return };
     view.peers.record_disk(id, u64::from_be_bytes(*free_bytes), u64::from_be_bytes(*flushed_index));
-    // The peer read its clock about halfway between request and answer.
     let round_trip = sent.elapsed();
-    if round_trip <= INTERVAL {
+    view.peers.record_round_trip(id, round_trip);
+    // The peer read its clock about halfway between request and answer.
+    if round_trip <= view.timeouts.answer() {
         view.peers.record_clock(id, u64::from_be_bytes(*wall_ms), sent + round_trip / 2);
     }
 }
@@ -63,7 +77,7 @@ pub(crate) async fn follow_cluster_time(view: ClusterView, pool: Arc<Pool>, cloc
         tokio::time::sleep(INTERVAL).await;
         let leader = view.leader().filter(|_| view.follows_a_leader() && !view.local_status.is_sealed());
         let Some(leader) = leader else { continue };
-        let call = pool.call(leader, Channel::ReadIndex, Method::Time, &[], INTERVAL);
+        let call = pool.call(leader, Channel::ReadIndex, Method::Time, &[], view.timeouts.answer());
         match call.await.as_deref().map(<[u8]>::first_chunk::<8>) {
             Ok(Some(time)) => clock.record_leader_time(u64::from_be_bytes(*time)),
             Ok(None) => {}

@@ -14,6 +14,7 @@ use crate::{
     leadership::node_status::{LocalStatus, NodeStatus},
     membership::directory::{Directory, DirectoryCache},
     state::machine::Raft,
+    timeouts::Timeouts,
     transport::{handshake::LocalNode, peers::Peers},
     types::to_storage,
 };
@@ -33,8 +34,8 @@ pub(crate) struct ClusterView {
     pub local_status: Arc<LocalStatus>,
     /// The current leader.
     pub leadership: watch::Receiver<Leadership>,
-    /// Maximum election timeout, which is also the leader's lease.
-    pub lease: Duration,
+    /// Timeouts of this node.
+    pub timeouts: Timeouts,
     /// Start of this process.
     pub started: Instant,
 }
@@ -85,6 +86,12 @@ impl ClusterView {
     /// Returns whether another node is known to be the leader.
     pub(crate) fn follows_a_leader(&self) -> bool {
         self.leader().is_some_and(|leader| !self.is_local(leader))
+    }
+
+    /// Returns whether this node may vote for another one.
+    /// It may not for one lease after its start, because it has forgotten the lease that it granted.
+    pub(crate) fn may_vote(&self) -> bool {
+        self.started.elapsed() >= Timeouts::default().lease()
     }
 
     /// Returns whether a Raft id is that of this node.

@@ -58,6 +58,7 @@ mod replica;
 mod start;
 mod state;
 pub mod test_support;
+mod timeouts;
 mod transport;
 mod types;
 
@@ -79,13 +80,12 @@ pub use membership::changes::{MemberView, Members};
 pub use membership::directory::{
     AutopilotConfig, CaCertificate, Directory, DirectoryMember, KeyRotation, MembershipError, PinnedKey,
 };
-pub use membership::identity::{
-    ClusterParams, Identity, IdentityError, MAX_ENTRY_SIZE, MIN_ENTRY_SIZE, random_raft_id,
-};
+pub use membership::identity::{Identity, IdentityError, MAX_ENTRY_SIZE, MIN_ENTRY_SIZE, random_raft_id};
 pub use membership::safe_to_stop::{RESTART_TEST_TIMEOUT, StopSafety};
 pub use membership::warnings::MemberWarnings;
 pub use replica::Replica;
 pub use start::{ReplicaConfig, StartError};
 pub use state::verification::{MemberDigest, Verification, Verifier};
+pub use timeouts::Timeouts;
 pub use transport::handshake::{FEATURE_LEVEL, OLDEST_LEVEL};
 pub use transport::peers::PeerStatus;

@@ -383,8 +383,9 @@ fn new_identity(identity: &Identity, plan: &Plan) -> Result<Identity, RecoveryEr
     let name = PeerName { cluster_id, node_id: node_id.clone(), raft_id };
     let cert = ca.sign_csr(&key.csr_der(&node_id, raft_id)?, &name)?;
     let ca_cert = ca.cert_der().to_vec();
-    let (id, epoch, params) = (plan.cluster_id, plan.epoch, identity.params);
-    let mut renewed = Identity::new(id, epoch, node_id, raft_id, &key, cert, ca_cert, params);
+    let (id, epoch) = (plan.cluster_id, plan.epoch);
+    let mut renewed =
+        Identity::new(id, epoch, node_id, raft_id, &key, cert, ca_cert, identity.max_entry_size);
     renewed.stand_in_ca = true;
     Ok(renewed)
 }
@@ -395,10 +396,7 @@ mod tests {
     use keystead_tls::NodeKey;
 
     use super::*;
-    use crate::{
-        log::entry::{EncodedBody, Header},
-        membership::identity::ClusterParams,
-    };
+    use crate::log::entry::{EncodedBody, Header};
 
     fn membership(ids: &[u64]) -> Bytes {
         let nodes: BTreeMap<u64, Member> =
@@ -409,8 +407,7 @@ mod tests {
     /// A member of a cluster of three. Its log has five entries, of which two are applied.
     fn survivor(dir: &DataDir) {
         let key = NodeKey::generate().unwrap();
-        let params = ClusterParams::scaled(1, 1 << 20);
-        Identity::new([7; 16], 4, "n1".into(), 1, &key, vec![1; 40], vec![2; 40], params)
+        Identity::new([7; 16], 4, "n1".into(), 1, &key, vec![1; 40], vec![2; 40], 1 << 20)
             .save(dir.path())
             .unwrap();
         let (log, state) = keystead_storage::open(dir).unwrap();

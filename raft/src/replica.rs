@@ -26,10 +26,7 @@ use crate::{
         transfer::LeadershipTransfers,
     },
     log::proposer::Proposer,
-    membership::{
-        autopilot::Autopilot, changes::Members, directory::Directory, identity::ClusterParams,
-        warnings::MemberWarnings,
-    },
+    membership::{autopilot::Autopilot, changes::Members, directory::Directory, warnings::MemberWarnings},
     state::{machine::ClusterEpoch, observer::read_directory, verification::Verifier},
     transport::{
         conn::{CallError, Method},
@@ -77,7 +74,7 @@ pub struct Replica {
     pub(crate) shortage: watch::Receiver<Option<DiskShortage>>,
     /// Index of the last applied log entry.
     pub(crate) applied: watch::Receiver<u64>,
-    pub(crate) params: ClusterParams,
+    pub(crate) max_entry_size: u64,
     /// Runtime of consensus and the cluster port.
     pub(crate) runtime: parking_lot::Mutex<Option<Runtime>>,
 }
@@ -92,7 +89,6 @@ impl Replica {
         let member = Member { node_id: local_node.node_id.clone() };
         let members = BTreeMap::from([(local_node.raft_id, member)]);
         raft.initialize(members).await.map_err(|error| error.to_string())?;
-        // This node has granted no lease, so the election may start at once.
         raft.trigger().elect(false).await.map_err(|error| error.to_string())?;
         let mut leadership = self.view.leadership.clone();
         match tokio::time::timeout(FIRST_ELECTION_TIMEOUT, leadership.wait_for(|l| l.is_self)).await {
@@ -164,9 +160,9 @@ impl Replica {
         self.view.node_status(raft_id)
     }
 
-    /// Returns the Raft timeouts and the maximum entry size, which all nodes share.
-    pub fn params(&self) -> ClusterParams {
-        self.params
+    /// Returns the maximum size of a log entry in bytes, which all nodes share.
+    pub fn max_entry_size(&self) -> u64 {
+        self.max_entry_size
     }
 
     /// Adds a possible cluster address of a member, to be tried if the known ones fail.
@@ -216,11 +212,14 @@ impl Replica {
     }
 
     /// Sends the next root key to all other members. Returns the node ids that accepted it.
-    /// Sealed members refuse it. Unreachable ones are left out. `timeout` applies to each member.
-    pub async fn distribute_root_key(&self, secret: &[u8], timeout: Duration) -> Vec<String> {
+    /// Sealed members refuse it. Unreachable ones are left out.
+    pub async fn distribute_root_key(&self, secret: &[u8]) -> Vec<String> {
+        // A new connection and the two calls take six round trips.
+        let timeout = self.view.timeouts.answer() * 2;
         let directory = self.directory();
-        let is_reachable =
-            |id: u64| !self.view.is_local(id) && self.view.peers.heard_within(id, self.view.lease * 2);
+        let is_reachable = |id: u64| {
+            !self.view.is_local(id) && self.view.peers.heard_within(id, self.view.timeouts.lease() * 2)
+        };
         let members = directory.members.iter().filter(|member| is_reachable(member.raft_id));
         let calls = members.map(|member| async move {
             let call = async {

@@ -6,11 +6,8 @@
 
 use std::{
     net::TcpListener as StdListener,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-    time::{Duration, Instant},
+    sync::{Arc, atomic::Ordering},
+    time::Instant,
 };
 
 use keystead_storage::{DataDir, EncryptedState, LogEngineName, RaftLog, StorageError};
@@ -26,7 +23,7 @@ use crate::{
     consensus::Leadership,
     keys::{accepted::trust_directory_cas, remote_unseal::RemoteUnseal, rotation::TlsKeys},
     leadership::{
-        monitor::{LeaderContact, LeadershipMonitor},
+        monitor::{LeaderContact, LeadershipMonitor, send_heartbeats},
         node_status::LocalStatus,
         read_index::{ReadContext, ReadIndex},
         transfer::LeadershipTransfers,
@@ -40,7 +37,7 @@ use crate::{
         changes::Members,
         directory::{Directory, DirectoryCache},
         directory_writer::DirectoryWriter,
-        identity::{ClusterParams, Identity, random_raft_id},
+        identity::{Identity, random_raft_id},
         reconciler::MembershipReconciler,
         warnings::MemberWarnings,
     },
@@ -52,6 +49,7 @@ use crate::{
         spool::Spools,
         verification::Verifier,
     },
+    timeouts::Timeouts,
     transport::{
         handshake::LocalNode,
         incoming::Connections,
@@ -84,8 +82,8 @@ pub struct ReplicaConfig {
     pub feature_level: u32,
     /// This release.
     pub version: String,
-    /// Whether this node has just created its cluster, so that it has granted no lease before.
-    pub fresh: bool,
+    /// Timeouts of this node.
+    pub timeouts: Timeouts,
     /// The member directory that a joining node got from the leader.
     /// `None` after a restart, because the state then contains it.
     pub directory: Option<Directory>,
@@ -191,14 +189,18 @@ async fn open_storage(dir: Arc<DataDir>) -> Result<(Arc<dyn RaftLog>, Arc<dyn En
     Ok((Arc::new(log), Arc::new(state)))
 }
 
-fn raft_config(params: &ClusterParams) -> Result<openraft::Config, StartError> {
+fn raft_config(timeouts: Timeouts) -> Result<openraft::Config, StartError> {
+    let lease_ms = timeouts.lease().as_millis() as u64;
     openraft::Config {
         cluster_name: "keystead".into(),
-        heartbeat_interval: params.heartbeat_ms,
-        election_timeout_min: params.election_min_ms,
-        election_timeout_max: params.election_max_ms,
-        // The leadership monitor enables candidacy.
+        // openraft drops an answer to a heartbeat that is later than its heartbeat interval, and an
+        // answer to a vote request that is later than its minimum election timeout. So both are as
+        // long as the lease, and the leadership monitor has the timers for heartbeats and elections.
+        enable_tick: false,
         enable_elect: false,
+        heartbeat_interval: lease_ms - 2,
+        election_timeout_min: lease_ms - 1,
+        election_timeout_max: lease_ms,
         enable_pre_vote: Some(true),
         max_payload_entries: 300,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(10_000),
@@ -235,13 +237,13 @@ fn open_directory(
     Ok(directory)
 }
 
-/// Starts openraft. It stays a follower until the leadership monitor enables candidacy.
+/// Starts openraft. It stays a follower until the leadership monitor starts an election.
 async fn start_openraft(
     identity: &Identity,
     parts: StateMachineParts,
     network: NetworkFactory,
 ) -> Result<Raft, StartError> {
-    let config = Arc::new(raft_config(&identity.params)?);
+    let config = Arc::new(raft_config(network.timeouts)?);
     let log_store = LogStore::new(parts.log.clone());
     let is_running = parts.raft_is_running.clone();
     let state_machine = StateMachine::start(parts)?;
@@ -259,6 +261,7 @@ async fn start_openraft(
 )]
 async fn start(config: ReplicaConfig, requests: runtime::Handle) -> Result<Replica, StartError> {
     let (identity, application) = (&config.identity, &config.application);
+    let timeouts = config.timeouts;
     let (log, state) = open_storage(config.dir.clone()).await?;
     let local_node = Arc::new(local_node(&config));
     let tls = cluster_tls(identity, &config.cluster_addr)?;
@@ -280,6 +283,7 @@ async fn start(config: ReplicaConfig, requests: runtime::Handle) -> Result<Repli
         peers.clone(),
         application.clone(),
         local_status.clone(),
+        timeouts,
     ));
 
     let clock = Arc::new(ClusterClock::new());
@@ -299,12 +303,10 @@ async fn start(config: ReplicaConfig, requests: runtime::Handle) -> Result<Repli
         raft_id: identity.raft_id,
     }));
 
-    let lease = Duration::from_millis(identity.params.election_max_ms);
     let spools = Arc::new(Spools::new(config.dir.snapshots_dir()));
     let (applied_sender, applied) = watch::channel(applied_index);
     let announced = Arc::new(AnnouncedCommit::default());
-    let network =
-        NetworkFactory { pool: pool.clone(), append_timeout: lease * 2, announced: announced.clone() };
+    let network = NetworkFactory { pool: pool.clone(), timeouts, announced: announced.clone() };
     let state_machine = StateMachineParts {
         state: state.clone(),
         log: log.clone(),
@@ -327,11 +329,11 @@ async fn start(config: ReplicaConfig, requests: runtime::Handle) -> Result<Repli
         local_node,
         local_status,
         leadership,
-        lease,
+        timeouts,
         started: Instant::now(),
     };
     let signer = EntrySigner { raft, application: application.clone(), cluster_epoch, clock: clock.clone() };
-    let proposer = Proposer::start(signer, identity.params.max_entry_size as usize);
+    let proposer = Proposer::start(signer, identity.max_entry_size as usize, timeouts);
     let directory =
         Arc::new(DirectoryWriter::new(view.clone(), state.clone(), application.clone(), proposer.clone()));
     let transfers = Arc::new(LeadershipTransfers::new(view.clone(), directory.clone()));
@@ -348,7 +350,6 @@ async fn start(config: ReplicaConfig, requests: runtime::Handle) -> Result<Repli
 
     let connections = Arc::new(Connections::default());
     let contact = Arc::new(LeaderContact::default());
-    let votes_paused = Arc::new(AtomicBool::new(!config.fresh));
     let server = Arc::new(Server {
         view: view.clone(),
         tls: tls.clone(),
@@ -357,7 +358,6 @@ async fn start(config: ReplicaConfig, requests: runtime::Handle) -> Result<Repli
         read_index: read_index.clone(),
         clock: clock.clone(),
         contact: contact.clone(),
-        votes_paused: votes_paused.clone(),
         requests,
         connections: connections.clone(),
         memory_kib: Arc::new(tokio::sync::Semaphore::new(CALL_MEMORY_KIB)),
@@ -377,11 +377,10 @@ async fn start(config: ReplicaConfig, requests: runtime::Handle) -> Result<Repli
         clock: clock.clone(),
         contact,
         transfers: transfers.clone(),
-        votes_paused,
         leadership: leadership_sender,
         shortage: shortage_sender,
     };
-    tokio::spawn(monitor.run(if config.fresh { Duration::ZERO } else { lease }));
+    tokio::spawn(monitor.run());
 
     let members = Arc::new(Members::new(view.clone(), directory.clone()));
     let autopilot =
@@ -432,7 +431,7 @@ async fn start(config: ReplicaConfig, requests: runtime::Handle) -> Result<Repli
         read_index,
         shortage,
         applied,
-        params: config.identity.params,
+        max_entry_size: config.identity.max_entry_size,
         runtime: parking_lot::Mutex::default(),
     };
     spawn_tasks(&replica, directory, purger, removed);
@@ -453,6 +452,7 @@ fn spawn_tasks(
     tokio::spawn(replica.verifier.clone().run());
     tokio::spawn(replica.warnings.clone().run());
     tokio::spawn(purger.run());
+    tokio::spawn(send_heartbeats(view.raft.clone()));
     tokio::spawn(ping_members(view.clone(), pool.clone()));
     tokio::spawn(follow_cluster_time(view.clone(), pool.clone(), clock.clone()));
     tokio::spawn(update_addresses(view.clone(), directory));

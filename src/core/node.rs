@@ -695,6 +695,8 @@ pub struct RaftServer {
     pub voter: bool,
     /// Time since its last response; `None` while it responds.
     pub since_contact: Option<Duration>,
+    /// Round trip from this node; `None` for this node and for one that does not respond.
+    pub round_trip: Option<Duration>,
 }
 
 /// A member of the cluster, in the response of `sys/ha-status`.

@@ -340,7 +340,14 @@ impl Node for FakeNode {
 
     fn raft_configuration(&self) -> Result<Vec<RaftServer>, ApiError> {
         let (node_id, address) = ("n1".to_owned(), "leader:8201".to_owned());
-        Ok(vec![RaftServer { node_id, address, leader: true, voter: true, since_contact: None }])
+        Ok(vec![RaftServer {
+            node_id,
+            address,
+            leader: true,
+            voter: true,
+            since_contact: None,
+            round_trip: None,
+        }])
     }
 
     fn ha_nodes(&self) -> Result<Vec<HaNode>, ApiError> {

@@ -6,10 +6,7 @@ use keystead_storage::RecordKey;
 use zeroize::Zeroizing;
 
 use super::{VaultNode, key_holders::break_glass};
-use crate::{
-    barrier::LogTag,
-    state::records,
-};
+use crate::{barrier::LogTag, state::records};
 
 /// Replaces file paths in `text`.
 /// Clients without a token may read the result; the log contains the paths.

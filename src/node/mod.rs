@@ -54,7 +54,7 @@ use std::{
 };
 
 use keystead_raft::{
-    ClusterParams, Consensus as _, DirectoryMember, Enrolment, Identity, PinnedKey, Replica, ReplicaConfig,
+    Consensus as _, DirectoryMember, Enrolment, Identity, PinnedKey, Replica, ReplicaConfig, Timeouts,
 };
 use keystead_storage::DataDir;
 use parking_lot::RwLock;
@@ -97,8 +97,10 @@ pub struct NodeSettings {
     pub snapshot_directory: Option<PathBuf>,
     /// Whether this node takes over leadership when possible.
     pub preferred_leader: bool,
-    /// Timing and limits of the cluster, if it is initialized on this node.
-    pub params: ClusterParams,
+    /// Timeouts of this node, from `performance_multiplier`.
+    pub timeouts: Timeouts,
+    /// Maximum size of a log entry in bytes, if the cluster is initialized on this node.
+    pub max_entry_size: u64,
     /// Whether the leader confirms its leadership with a quorum before each read.
     /// Otherwise it relies on a lease and the clocks.
     pub quorum_reads: bool,
@@ -239,7 +241,7 @@ impl VaultNode {
             );
         }
         let stand_in_ca = identity.stand_in_ca;
-        self.start_replica(Arc::new(identity), false, None).await?;
+        self.start_replica(Arc::new(identity), None).await?;
         self.clone().spawn_cluster_comparison();
         if stand_in_ca {
             tracing::warn!(
@@ -307,7 +309,6 @@ impl VaultNode {
     async fn start_replica(
         &self,
         identity: Arc<Identity>,
-        fresh: bool,
         directory: Option<keystead_raft::Directory>,
     ) -> Result<Arc<Replica>, StartError> {
         let listener = self
@@ -327,7 +328,7 @@ impl VaultNode {
             preferred_leader: self.settings.preferred_leader,
             feature_level: feature_level(),
             version: crate::core::VERSION.to_owned(),
-            fresh,
+            timeouts: self.settings.timeouts,
             directory,
         };
         let replica = Arc::new(Replica::start(config).await?);

@@ -249,6 +249,7 @@ impl Node for VaultNode {
                 leader: member.leader,
                 voter: member.voter,
                 since_contact: Some(member.since_contact).filter(|silent| *silent > SILENT),
+                round_trip: member.round_trip,
             })
             .collect())
     }

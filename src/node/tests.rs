@@ -13,7 +13,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use keystead_raft::{ClusterParams, Consensus as _, ProposeOutcome};
+use keystead_raft::{Consensus as _, ProposeOutcome, Timeouts};
 use keystead_storage::{DataDir, RequestId, Txn, Write};
 
 use super::{NodeSettings, VaultNode};
@@ -88,7 +88,8 @@ async fn start(dir: &Path) -> Running {
         non_voter: false,
         snapshot_directory: Some(dir.join("scheduled")),
         preferred_leader: false,
-        params: ClusterParams::scaled(0, 1 << 20),
+        timeouts: Timeouts::default(),
+        max_entry_size: 1 << 20,
         quorum_reads: false,
         dev_mounts: false,
         dev_root_token: None,

@@ -286,7 +286,6 @@ fn check_certificate(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use keystead_raft::ClusterParams;
     use keystead_tls::{ClusterCa, issue};
 
     struct Place {
@@ -318,10 +317,9 @@ mod tests {
     /// Makes the node a member, as an init or a join does.
     fn joined(place: &Place, cert_der: Vec<u8>, ca_der: Vec<u8>) {
         let enrolment = Enrolment::load(&place.storage.path).unwrap().unwrap();
-        let params = ClusterParams::scaled(1, 1 << 20);
         let (cluster_id, node_id) = (enrolment.cluster_id, enrolment.node_id.clone());
         let key = enrolment.key().unwrap();
-        Identity::new(cluster_id, 1, node_id, enrolment.raft_id, &key, cert_der, ca_der, params)
+        Identity::new(cluster_id, 1, node_id, enrolment.raft_id, &key, cert_der, ca_der, 1 << 20)
             .save(&place.storage.path)
             .unwrap();
         Enrolment::remove(&place.storage.path).unwrap();

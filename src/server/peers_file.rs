@@ -140,7 +140,6 @@ pub async fn recover_if_requested(config: &ServerConfig, dir: DataDir) -> Result
 
 #[cfg(test)]
 mod tests {
-    use keystead_raft::ClusterParams;
     use keystead_tls::NodeKey;
 
     use super::*;
@@ -161,8 +160,7 @@ mod tests {
         assert!(none.contains("not a member") && none.contains("peers.json"), "{none}");
 
         let key = NodeKey::generate().unwrap();
-        let params = ClusterParams::scaled(1, 1 << 20);
-        Identity::new([7; 16], 4, "n1".into(), 1, &key, vec![1; 40], vec![2; 40], params)
+        Identity::new([7; 16], 4, "n1".into(), 1, &key, vec![1; 40], vec![2; 40], 1 << 20)
             .save(base.path())
             .unwrap();
         assert_eq!(refusal(alone), "");

@@ -6,7 +6,7 @@ use std::{
     sync::Arc,
 };
 
-use keystead_raft::{ClusterParams, Identity, MAX_ENTRY_SIZE, MIN_ENTRY_SIZE};
+use keystead_raft::{Identity, MAX_ENTRY_SIZE, MIN_ENTRY_SIZE, Timeouts};
 use keystead_storage::{DataDir, StorageError, read_file, write_file_durably};
 use keystead_tls::ClientTls;
 use tokio::sync::watch;
@@ -154,6 +154,7 @@ impl Server {
         };
         let audit_name = node_id.clone();
         let log_engine = dir.log_engine();
+        let timeouts = Timeouts::new(raft.performance_multiplier.unwrap_or(0).into());
         let node = VaultNode::start(NodeSettings {
             dir,
             node_id,
@@ -166,7 +167,8 @@ impl Server {
             non_voter: raft.retry_join_as_non_voter,
             snapshot_directory: raft.snapshot_directory.clone(),
             preferred_leader: raft.preferred_leader,
-            params: ClusterParams::scaled(raft.performance_multiplier.unwrap_or(0).into(), max_entry_size),
+            timeouts,
+            max_entry_size,
             quorum_reads: config.linearizable_reads == LinearizableReads::Quorum,
             dev_mounts: dev.dev_mounts,
             dev_root_token: dev.root_token,
@@ -175,6 +177,7 @@ impl Server {
         .await
         .map_err(|e| broken(&e))?;
         let settings = Settings {
+            election_wait: timeouts.stall(),
             default_lease_ttl_s: config.default_lease_ttl_s,
             max_lease_ttl_s: config.max_lease_ttl_s,
             user_lockouts: config.user_lockouts,

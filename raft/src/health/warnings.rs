@@ -12,6 +12,7 @@ use crate::{
     application::Application,
     clock::{ClusterClock, wall_ms},
     cluster_view::ClusterView,
+    timeouts::Timeouts,
     transport::{handshake::Refusal, pool::Pool},
 };
 
@@ -34,6 +35,7 @@ enum Topic {
     Lagging(String),
     Clock(String),
     ClusterTime,
+    SlowNetwork,
 }
 
 impl Topic {
@@ -46,6 +48,7 @@ impl Topic {
             Self::Lagging(node_id) => format!("{node_id} has caught up"),
             Self::Clock(node_id) => format!("the clock of {node_id} is right again"),
             Self::ClusterTime => "cluster time agrees with the clocks again".into(),
+            Self::SlowNetwork => "the round trips between the nodes are within the limit again".into(),
         }
     }
 }
@@ -73,6 +76,23 @@ fn no_quorum(own: &str, silent: &[SilentMember]) -> Option<String> {
         "No quorum: {own} {unreached} (silent for {since}). Start {them} again. If {they_are} lost for good, \
          run `keystead operator raft recover -config=FILE`."
     ))
+}
+
+/// The warning about a round trip that is near the limit of this node, or beyond it.
+fn slow_network(node_id: &str, round_trip: Duration, timeouts: Timeouts) -> String {
+    let advised = Timeouts::for_round_trip(round_trip);
+    let remedy = match advised.multiplier() > timeouts.multiplier() {
+        true => format!(
+            "Set performance_multiplier = {} in the block storage \"raft\" of every node, and restart them one at a time.",
+            advised.multiplier()
+        ),
+        false => "Use a faster network.".to_owned(),
+    };
+    format!(
+        "The network is slow, or a node is overloaded: the round trip to {node_id} is {} ms, and the limit of this node is {} ms. {remedy}",
+        round_trip.as_millis(),
+        timeouts.max_round_trip().as_millis()
+    )
 }
 
 /// Members whose clocks differ from the median.
@@ -243,6 +263,21 @@ impl MemberWarnings {
         }
     }
 
+    /// Returns the warning about the longest round trip, if it is too long. Also updates the metrics.
+    fn slow_network(&self) -> Option<String> {
+        let (directory, timeouts) = (self.view.directory.current(), self.view.timeouts);
+        let measured = directory.members.iter().filter_map(|member| {
+            let peer = self.view.peers.status(member.raft_id)?;
+            let seconds = peer.round_trip().map_or(0.0, |round_trip| round_trip.as_secs_f64());
+            metrics::gauge!("keystead_cluster_round_trip_seconds", "node_id" => member.node_id.clone())
+                .set(seconds);
+            Some((peer.steady_round_trip()?, &member.node_id))
+        });
+        let slowest = measured.max().filter(|(round_trip, _)| timeouts.is_slow(*round_trip));
+        metrics::gauge!("keystead_cluster_network_slow").set(f64::from(u8::from(slowest.is_some())));
+        slowest.map(|(round_trip, node_id)| slow_network(node_id, round_trip, timeouts))
+    }
+
     /// Adds the members that do not catch up. Only the leader knows them.
     fn lag_warnings(&self, warnings: &mut BTreeMap<Topic, String>) {
         let state = self.autopilot.state();
@@ -280,6 +315,7 @@ impl MemberWarnings {
             self.lag_warnings(&mut warnings);
         }
         self.clock_warnings(&mut warnings);
+        warnings.extend(self.slow_network().map(|text| (Topic::SlowNetwork, text)));
         warnings
     }
 }

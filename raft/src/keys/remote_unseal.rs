@@ -17,9 +17,6 @@ use crate::{
     },
 };
 
-/// Time limit for the answer to a probe.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
-
 const CLONED: &str =
     "two processes use its identity: one of them runs on a copy of the other's data directory; stop the copy";
 
@@ -65,10 +62,12 @@ impl RemoteUnseal {
     pub async fn probe_members(&self) -> Vec<MemberProbe> {
         let directory = self.view.directory.current();
         let others = directory.members.iter().filter(|member| !self.view.is_local(member.raft_id));
+        // A new connection and the ping take four round trips.
+        let timeout = self.view.timeouts.lease() * 3;
         let probes = others.map(|member| async move {
-            let result = match tokio::time::timeout(PROBE_TIMEOUT, self.probe(member)).await {
+            let result = match tokio::time::timeout(timeout, self.probe(member)).await {
                 Ok(result) => result,
-                Err(_) => ProbeResult::Unreachable(format!("no answer within {PROBE_TIMEOUT:?}")),
+                Err(_) => ProbeResult::Unreachable(format!("no answer within {timeout:?}")),
             };
             let mut member = member.clone();
             // While a key is replaced, two are pinned. Key holders compare the one that the node
@@ -91,7 +90,7 @@ impl RemoteUnseal {
             Err(error) => return ProbeResult::Unreachable(error.to_string()),
         };
         // The connection may be old. The flags of the answer hold the present seal state.
-        if let Err(error) = conn.call(Method::Ping, &[], PROBE_TIMEOUT).await {
+        if let Err(error) = conn.call(Method::Ping, &[], self.view.timeouts.answer()).await {
             return ProbeResult::Unreachable(error.to_string());
         }
         let boot_id = conn.peer.boot_id;

@@ -3,6 +3,7 @@
 //! Read [`monitor`] first. It decides by the [`node_status`] of the voters, and hands over with
 //! [`transfer`]. [`read_index`] makes reads linearizable.
 
+mod election_timer;
 pub(crate) mod monitor;
 pub(crate) mod node_status;
 pub(crate) mod read_index;

@@ -1,20 +1,11 @@
-//! Leadership of this node: publishes the current leader, controls candidacy, hands leadership
-//! over.
+//! Leadership of this node: sends heartbeats, starts elections, publishes the current leader, hands
+//! leadership over.
 //!
-//! An unsealed voter becomes a candidate as Raft prescribes. Some voters should not lead: sealed
-//! ones, those with a hanging or full disk, and a leader that stepped down. Such a voter may hold
-//! entries that the others lack, so it becomes a candidate too, but only after the others had time
-//! to win. As the leader it replicates its log and transfers leadership to a better voter. A leader
-//! whose disk starts to hang or fills up does the same.
-//!
-//! All nodes have the same election timeouts. The timeout is also the leader's lease, so a longer
-//! one would delay every election.
+//! A leader that is sealed, or has a hanging or full disk, replicates its log and transfers
+//! leadership to a better voter.
 
 use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -24,6 +15,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::{
+    election_timer::ElectionTimer,
     node_status::{NodeStatus, VoterDisk, disk_shortage},
     transfer::LeadershipTransfers,
 };
@@ -32,13 +24,12 @@ use crate::{
     clock::{ClusterClock, MajorityTime, wall_ms},
     cluster_view::ClusterView,
     consensus::{DiskShortage, LeaderInfo, Leadership},
-    state::machine::{Fence, storage_failure},
+    state::machine::{Fence, Raft, storage_failure},
+    timeouts::HEARTBEAT_INTERVAL,
 };
 
 /// Time since the last contact within which the disk of a voter is considered.
 const MAX_VOTER_SILENCE: Duration = Duration::from_secs(3);
-/// Time without an answer of a majority after which a leader reports that it leads no longer.
-const MAJORITY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time for which a new leader waits for the clocks of a majority before it serves without them.
 const CLOCK_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval at which status and contacts are checked. Changes of leadership are noticed at once.
@@ -54,9 +45,9 @@ impl LeaderContact {
         *self.0.lock() = Some((leader, Instant::now()));
     }
 
-    /// The leader and the time since its last message.
-    fn last(&self) -> Option<(u64, Duration)> {
-        self.0.lock().map(|(leader, at)| (leader, at.elapsed()))
+    /// The leader and the time of its last message.
+    fn last(&self) -> Option<(u64, Instant)> {
+        *self.0.lock()
     }
 }
 
@@ -78,31 +69,39 @@ pub(crate) struct LeadershipMonitor {
     pub contact: Arc<LeaderContact>,
     /// Requests transfers.
     pub transfers: Arc<LeadershipTransfers>,
-    /// Set while this node neither votes nor becomes a candidate after its start.
-    pub votes_paused: Arc<AtomicBool>,
     /// Receives the current leader.
     pub leadership: watch::Sender<Leadership>,
     /// Receives the writes that a full disk forbids.
     pub shortage: watch::Sender<Option<DiskShortage>>,
 }
 
+/// Sends heartbeats while this node leads, until replication stops.
+pub(crate) async fn send_heartbeats(raft: Raft) {
+    let mut metrics = raft.server_metrics();
+    loop {
+        if raft.is_leader() {
+            if raft.trigger().heartbeat().await.is_err() {
+                return;
+            }
+            tokio::time::sleep(HEARTBEAT_INTERVAL).await;
+        } else if let Ok(Err(_)) = tokio::time::timeout(HEARTBEAT_INTERVAL, metrics.changed()).await {
+            return;
+        }
+    }
+}
+
 impl LeadershipMonitor {
-    /// Publishes leader changes until replication stops. Takes no part in elections for `pause`.
-    /// The restart made this node forget the lease that it had granted.
-    pub(crate) async fn run(self, pause: Duration) {
-        let started = Instant::now();
+    /// Publishes leader changes until replication stops.
+    pub(crate) async fn run(self) {
         let mut metrics = self.view.raft.server_metrics();
         let mut applied = self.view.raft.watch_apply_progress();
-        let mut late = LateCandidacy::new(self.view.lease);
+        let mut timer = ElectionTimer::new(self.view.timeouts, Instant::now());
+        let mut vote = metrics.borrow_watched().vote;
         let mut was_leader = false;
         let mut leads_since = Instant::now();
         let mut last_transfer: Option<Instant> = None;
         let mut disk_low_since: Option<Instant> = None;
         loop {
-            let may_vote = started.elapsed() >= pause;
-            if may_vote {
-                self.votes_paused.store(false, Ordering::Release);
-            }
             self.check_storage();
             let leads = self.view.raft.is_leader();
             if leads {
@@ -122,7 +121,8 @@ impl LeadershipMonitor {
                 metrics::counter!("vault_raft_state_leader").increment(1);
             }
             was_leader = leads;
-            self.control_candidacy(may_vote, leads, &mut late).await;
+            let former_vote = std::mem::replace(&mut vote, metrics.borrow_watched().vote);
+            self.start_election_when_due(&mut timer, leads, vote != former_vote && !vote.committed).await;
             let status = self.view.local_status.current();
             if leads && status.leader_penalty() > 0 && !self.view.follows_a_leader() {
                 self.transfer_to_better_leader(status, &mut last_transfer).await;
@@ -268,7 +268,7 @@ impl LeadershipMonitor {
         // nodes report it.
         if view.local_status.disk().is_stalled()
             && let Some(leader) =
-                view.peers.reported_leader(view.lease * 2).and_then(|id| self.leader_info(id))
+                view.peers.reported_leader(view.timeouts.lease() * 2).and_then(|id| self.leader_info(id))
         {
             return Leadership { term, leader: Some(leader), ..Leadership::default() };
         }
@@ -289,7 +289,7 @@ impl LeadershipMonitor {
             });
             return Leadership { term, leader, is_self, active_since_ms, leaderless_since: None };
         }
-        let recent = self.contact.last().filter(|(_, ago)| *ago < view.lease * 2);
+        let recent = self.contact.last().filter(|(_, at)| at.elapsed() < view.timeouts.lease() * 2);
         let leader = match (current, recent) {
             (Some(id), Some((contact, _))) if id == contact && !view.is_local(id) => self.leader_info(id),
             _ => None,
@@ -301,7 +301,7 @@ impl LeadershipMonitor {
     fn reaches_majority(&self, leads_since: Instant) -> bool {
         let acked = self.view.raft.as_leader().ok().and_then(|leader| leader.last_quorum_acked());
         let silent = acked.map_or_else(|| leads_since.elapsed(), |at| at.elapsed());
-        silent < MAJORITY_TIMEOUT.max(self.view.lease * 4) || self.view.raft.voter_ids().count() == 1
+        silent < self.view.timeouts.stall() || self.view.raft.voter_ids().count() == 1
     }
 
     /// Addresses of another leader.
@@ -317,35 +317,37 @@ impl LeadershipMonitor {
         Some(LeaderInfo { raft_id, node_id, api_addr, cluster_addr })
     }
 
-    /// Enables or disables openraft's candidacy.
-    /// Also starts the late candidacy of a node that should not lead.
-    async fn control_candidacy(&self, may_vote: bool, leads: bool, late: &mut LateCandidacy) {
-        let status = &self.view.local_status;
-        let should_lead = status.current().campaigns_on_timeout() && !status.defers_elections();
-        // Disabling candidacy would depose a healthy leader. A leader that should not lead hands
-        // over instead.
-        if !leads {
-            self.view.raft.runtime_config().elect(may_vote && should_lead);
+    /// Starts an election with a Pre-Vote (Raft dissertation, section 9.6) if the time has come.
+    /// `has_voted` says that this node has just seen a new candidate, which may be itself.
+    async fn start_election_when_due(&self, timer: &mut ElectionTimer, leads: bool, has_voted: bool) {
+        let (view, now) = (&self.view, Instant::now());
+        if has_voted {
+            timer.record_election(now);
         }
-        let has_leader = self.contact.last().is_some_and(|(_, ago)| ago <= self.view.lease);
-        let is_voter = self.view.raft.voter_ids().any(|id| self.view.is_local(id));
-        if leads || should_lead || !may_vote || has_leader || !is_voter {
-            late.postpone(self.view.lease);
+        if let Some(at) = if leads { Some(now) } else { self.contact.last().map(|(_, at)| at) } {
+            timer.record_leader(at);
+        }
+        let status = &view.local_status;
+        let should_lead = status.current().campaigns_on_timeout() && !status.defers_elections();
+        // The only voter waits for no other one, but for its own vote to reach the disk.
+        let is_due = match view.raft.voter_ids().eq([view.local_node.raft_id]) {
+            true => view.raft.server_metrics().borrow_watched().state.is_follower(),
+            false => timer.is_due(now, should_lead),
+        };
+        if leads || !is_due {
             return;
         }
-        if late.is_due(self.view.lease) {
-            tracing::info!(
-                "no leader was elected: this node becomes a candidate until a better one can lead"
-            );
-            if let Err(error) = self.view.raft.trigger().elect(true).await {
-                tracing::debug!(%error, "cannot start an election");
-            }
+        timer.record_election(now);
+        tracing::debug!(should_lead, "no leader is known: this node asks for votes");
+        // openraft ignores this on a node without a vote.
+        if let Err(error) = view.raft.trigger().elect(true).await {
+            tracing::debug!(%error, "cannot start an election");
         }
     }
 
     /// Transfers leadership to a voter with a lower penalty.
     async fn transfer_to_better_leader(&self, status: NodeStatus, last_transfer: &mut Option<Instant>) {
-        if last_transfer.is_some_and(|at| at.elapsed() < self.view.lease * 2) {
+        if last_transfer.is_some_and(|at| at.elapsed() < self.view.timeouts.lease() * 2) {
             return;
         }
         let is_better = |other: NodeStatus| other.leader_penalty() < status.leader_penalty();
@@ -368,34 +370,5 @@ impl LeadershipMonitor {
         if let Err(error) = self.transfers.request(target).await {
             tracing::warn!(%error, "cannot hand leadership over");
         }
-    }
-}
-
-/// Election timer of a node that should not lead.
-struct LateCandidacy {
-    since: Instant,
-    wait: Duration,
-}
-
-impl LateCandidacy {
-    /// Waits between two and five leases, after every other voter had its chance.
-    fn new(lease: Duration) -> Self {
-        let random = (crate::membership::identity::random_raft_id() % 1000) as u32;
-        Self { since: Instant::now(), wait: lease * 2 + lease * 3 * random / 1000 }
-    }
-
-    fn postpone(&mut self, lease: Duration) {
-        if self.since.elapsed() > INTERVAL {
-            *self = Self::new(lease);
-        }
-    }
-
-    /// Whether the time has come. The timer then starts again.
-    fn is_due(&mut self, lease: Duration) -> bool {
-        let is_due = self.since.elapsed() >= self.wait;
-        if is_due {
-            *self = Self::new(lease);
-        }
-        is_due
     }
 }

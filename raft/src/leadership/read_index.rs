@@ -1,9 +1,9 @@
 //! Linearizable reads on every node: ReadIndex and leases (Raft dissertation, section 6.4).
 //!
-//! The leader confirms a read by its lease. Only half of the lease counts. An older lease, a
-//! suspended machine or the option to trust no clock cost a round of acknowledgements instead. A
-//! standby requests the leader's index, in one exchange for all waiting reads, and waits until it
-//! has applied that entry.
+//! The leader confirms a read by its lease, for the time [`READ_LEASE`]. An older lease, a suspended
+//! machine or the option to trust no clock cost a round of acknowledgements instead. A standby
+//! requests the leader's index, in one exchange for all waiting reads, and waits until it has
+//! applied that entry.
 
 use std::{sync::Arc, time::Duration};
 
@@ -19,7 +19,13 @@ use crate::{
     cluster_view::ClusterView,
     codec::Reader,
     consensus::{ReadBarrier, ReadError, wait_until_leader_replaced},
-    transport::{conn::Method, handshake::Channel, network::AnnouncedCommit, pool::Pool},
+    timeouts::{READ_LEASE, Timeouts},
+    transport::{
+        conn::{CallError, Method},
+        handshake::Channel,
+        network::AnnouncedCommit,
+        pool::Pool,
+    },
 };
 
 type Waiter = oneshot::Sender<Result<ReadBarrier, ReadError>>;
@@ -125,75 +131,74 @@ impl ReadContext {
             let (applied_index, cluster_time_ms) = (*self.applied.borrow(), self.clock.now_ms());
             return Ok(ReadBarrier { applied_index, cluster_time_ms, own_term: 0, by_lease: false });
         }
-        let lease = self.view.lease;
-        let trusts_clock = !self.quorum_reads && !self.suspend.suspended_within(lease * 2);
-        if trusts_clock && let Some(mut barrier) = self.lease_barrier() {
-            let announced = self.announced.index();
-            if barrier.applied_index < announced {
-                barrier.applied_index = self.wait_applied(announced).await?;
-            }
-            return Ok(barrier);
-        }
-        let age = if trusts_clock { lease / 2 } else { Duration::ZERO };
-        let option = LinearizerOption::new(Some(age), true).with_wait_timeout(lease);
-        // openraft does not answer while its vote waits for a hanging disk.
-        let linearizer = tokio::time::timeout(lease * 5, self.view.raft.get_read_linearizer(option));
-        let linearizer = linearizer.await.map_err(|_| ReadError::Timeout)?.map_err(|error| match error {
-            openraft::errors::RaftError::Fatal(fatal) => ReadError::Stopped(fatal.to_string()),
-            openraft::errors::RaftError::APIError(_) => ReadError::NoLeader,
-        })?;
-        let own_term = self.view.raft.as_leader().map_err(|_| ReadError::NoLeader)?.term();
-        let applied_index = self.wait_applied(linearizer.read_log_id().index()).await?;
-        let cluster_time_ms = self.clock.now_ms();
-        Ok(ReadBarrier { applied_index, cluster_time_ms, own_term, by_lease: trusts_clock })
+        let timeouts = self.view.timeouts;
+        let by_lease = self.lease_term();
+        let (own_term, index) = match by_lease {
+            Some(term) => (term, self.announced.index()),
+            None => self.ask_majority().await?,
+        };
+        let applied_index = self.wait_applied(index, timeouts.answer() * 2).await?;
+        Ok(ReadBarrier {
+            applied_index,
+            cluster_time_ms: self.clock.now_ms(),
+            own_term,
+            by_lease: by_lease.is_some(),
+        })
     }
 
-    /// The barrier of a leader with a fresh lease.
-    /// It avoids openraft's task, which would cost two thread switches per read.
+    /// Returns the term of this node if its lease confirms a read.
+    /// This avoids openraft's task, which would cost two thread switches per read.
     ///
     /// It is correct for three reasons. The leader acknowledges a write only after it has applied
     /// it. It counts as the leader only after the first entry of its term, so every earlier
     /// acknowledged write is applied too. And while its lease holds there is no newer leader, which
     /// [`still_leads`](Self::still_leads) checks again after the read. The caller still has to wait
     /// for entries that followers may have served already ([`AnnouncedCommit`]).
-    fn lease_barrier(&self) -> Option<ReadBarrier> {
-        let leader = self.view.raft.as_leader().ok()?;
-        let own_term = leader.term();
-        let is_active = {
-            let leadership = self.view.leadership.borrow();
-            leadership.is_self && leadership.term == own_term
-        };
-        let is_fresh = || leader.last_quorum_acked().is_some_and(|at| at.elapsed() < self.view.lease / 2);
-        if !is_active
-            || self.transfers.requested_in(own_term)
-            || !(is_fresh() || self.view.raft.voter_ids().count() == 1)
-        {
+    fn lease_term(&self) -> Option<u64> {
+        if self.quorum_reads || self.suspend.suspended_within(self.view.timeouts.lease() * 2) {
             return None;
         }
-        let applied_index = *self.applied.borrow();
-        let cluster_time_ms = self.clock.now_ms();
-        Some(ReadBarrier { applied_index, cluster_time_ms, own_term, by_lease: true })
+        let term = self.leading_term(Some(READ_LEASE))?;
+        let leadership = self.view.leadership.borrow();
+        (leadership.is_self && leadership.term == term && !self.transfers.requested_in(term)).then_some(term)
+    }
+
+    /// Confirms the leadership with a round of acknowledgements. Returns the term and the read index.
+    async fn ask_majority(&self) -> Result<(u64, u64), ReadError> {
+        let timeout = self.view.timeouts.answer();
+        let option = LinearizerOption::new(Some(Duration::ZERO), true).with_wait_timeout(timeout);
+        // openraft does not answer while its vote waits for a hanging disk.
+        let linearizer = tokio::time::timeout(timeout * 2, self.view.raft.get_read_linearizer(option));
+        let linearizer = linearizer.await.map_err(|_| ReadError::Timeout)?.map_err(|error| match error {
+            openraft::errors::RaftError::Fatal(fatal) => ReadError::Stopped(fatal.to_string()),
+            openraft::errors::RaftError::APIError(_) => ReadError::NoLeader,
+        })?;
+        Ok((self.leading_term(None).ok_or(ReadError::NoLeader)?, linearizer.read_log_id().index()))
+    }
+
+    /// Returns the term of this node if it leads, and a majority has confirmed that within `max_age`.
+    fn leading_term(&self, max_age: Option<Duration>) -> Option<u64> {
+        let leader = self.view.raft.as_leader().ok()?;
+        let is_fresh = |max_age| leader.last_quorum_acked().is_some_and(|at| at.elapsed() < max_age);
+        // A single voter needs no lease. Checked last, because openraft copies the membership for it.
+        (max_age.is_none_or(is_fresh) || self.view.raft.voter_ids().count() == 1).then(|| leader.term())
     }
 
     /// Whether the lease of a barrier still held when the read was done.
-    /// An eighth of the lease is the margin for clock drift.
+    /// An eighth of the shortest lease is the margin for clock drift.
     fn still_leads(&self, barrier: &ReadBarrier) -> bool {
-        let Ok(leader) = self.view.raft.as_leader() else { return false };
-        if leader.term() != barrier.own_term {
-            return false;
-        }
-        let lease = self.view.lease;
-        let is_fresh = || leader.last_quorum_acked().is_some_and(|at| at.elapsed() < lease * 7 / 8);
-        let held = !barrier.by_lease || (is_fresh() && !self.suspend.suspended_within(lease));
-        // A single voter needs no lease. Checked last, because openraft copies the membership for
-        // it.
-        held || self.view.raft.voter_ids().count() == 1
+        let lease = Timeouts::default().lease();
+        self.leading_term(barrier.by_lease.then_some(lease * 7 / 8)) == Some(barrier.own_term)
+            && !(barrier.by_lease && self.suspend.suspended_within(lease))
     }
 
-    async fn wait_applied(&self, index: u64) -> Result<u64, ReadError> {
+    async fn wait_applied(&self, index: u64, timeout: Duration) -> Result<u64, ReadError> {
+        let applied = *self.applied.borrow();
+        if applied >= index {
+            return Ok(applied);
+        }
         let mut applied = self.applied.clone();
-        let reached = applied.wait_for(|&applied| applied >= index);
-        match tokio::time::timeout(self.view.lease * 5, reached).await {
+        match tokio::time::timeout(timeout, applied.wait_for(|&applied| applied >= index)).await {
             Ok(Ok(applied)) => Ok(*applied),
             Ok(Err(_)) => Err(ReadError::Stopped("the apply thread has ended".into())),
             Err(_) => Err(ReadError::Timeout),
@@ -203,31 +208,28 @@ impl ReadContext {
     /// Waits until a standby has applied an entry.
     /// A standby with a full disk gets no entries, so it does not wait.
     async fn catch_up(&self, index: u64) -> Result<u64, ReadError> {
-        let applied = *self.applied.borrow();
-        if applied >= index {
-            return Ok(applied);
-        }
-        if self.view.local_status.current().disk_full {
+        if *self.applied.borrow() < index && self.view.local_status.current().disk_full {
             return Err(ReadError::Behind);
         }
-        match tokio::time::timeout(self.view.lease * 2, self.wait_applied(index)).await {
-            Ok(waited) => waited,
-            Err(_) => Err(ReadError::Behind),
+        match self.wait_applied(index, self.view.timeouts.answer()).await {
+            Err(ReadError::Timeout) => Err(ReadError::Behind),
+            waited => waited,
         }
     }
 
     /// Requests the leader's index and waits for it.
     async fn standby_barrier(&self) -> Result<ReadBarrier, ReadError> {
         let leader = self.view.leader().ok_or(ReadError::NoLeader)?;
-        let lease = self.view.lease;
-        let call = self.pool.call(leader, Channel::ReadIndex, Method::ReadIndex, &[], lease * 2);
+        let timeouts = self.view.timeouts;
+        // The leader may have to ask the majority before it answers.
+        let call = self.pool.call(leader, Channel::ReadIndex, Method::ReadIndex, &[], timeouts.answer() * 2);
         let answer = tokio::select! {
             biased;
             answer = call => answer.map_err(|error| {
                 tracing::debug!(%error, "the ReadIndex request failed");
-                ReadError::NoLeader
+                if matches!(error, CallError::Failed(_)) { ReadError::Timeout } else { ReadError::NoLeader }
             })?,
-            () = wait_until_leader_replaced(self.view.leadership.clone(), leader, lease) => {
+            () = wait_until_leader_replaced(self.view.leadership.clone(), leader, timeouts.lease()) => {
                 return Err(ReadError::NoLeader);
             }
         };

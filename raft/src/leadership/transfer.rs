@@ -76,7 +76,8 @@ impl LeadershipTransfers {
                 && progress.missing_entries(*id).is_some_and(|missing| missing <= MAX_MISSING_ENTRIES)
         });
         let accepted = candidates.filter_map(|id| {
-            let peer = view.peers.status(id).filter(|peer| peer.last_heard.elapsed() <= view.lease)?;
+            let peer =
+                view.peers.status(id).filter(|peer| peer.last_heard.elapsed() <= view.timeouts.lease())?;
             (!peer.node_status.sealed && accepts(peer.node_status)).then_some((id, peer.node_status))
         });
         let best = accepted.min_by_key(|(_, status)| (status.leader_penalty(), !status.preferred));
@@ -89,16 +90,16 @@ impl LeadershipTransfers {
         let view = &self.view;
         view.raft.voter_ids().any(|id| {
             !view.is_local(id)
-                && view.peers.heard_within(id, view.lease * 2)
+                && view.peers.heard_within(id, view.timeouts.lease() * 2)
                 && view.peers.status(id).is_some_and(|peer| !peer.node_status.sealed)
         })
     }
 
     /// Transfers leadership, with retries until `timeout`. Returns whether this node has lost it.
-    /// Any suitable node can become the leader.
+    /// Any suitable node can become the leader. On a slow network, it may take longer than `timeout`.
     pub async fn transfer(&self, timeout: Duration) -> bool {
         let view = &self.view;
-        let deadline = tokio::time::Instant::now() + timeout;
+        let deadline = tokio::time::Instant::now() + timeout.max(view.timeouts.answer());
         while view.raft.is_leader() && tokio::time::Instant::now() < deadline {
             match self.target(|_| true) {
                 // A stopped core ends the loop.
@@ -112,7 +113,7 @@ impl LeadershipTransfers {
             let moved =
                 leadership.wait_for(|l| l.leader.as_ref().is_some_and(|leader| leader.raft_id != own));
             // After a timeout the loop chooses again.
-            drop(tokio::time::timeout(view.lease, moved).await);
+            drop(tokio::time::timeout(view.timeouts.lease(), moved).await);
         }
         !view.raft.is_leader()
     }

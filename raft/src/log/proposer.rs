@@ -22,6 +22,7 @@ use crate::{
     clock::ClusterClock,
     consensus::{ProposeError, ProposeOutcome},
     state::machine::{ClusterEpoch, Raft},
+    timeouts::Timeouts,
     types::{Proposal, TypeConfig},
 };
 
@@ -31,9 +32,6 @@ pub(crate) const MAX_IN_FLIGHT: usize = 512;
 pub(crate) const MAX_RECORDS: usize = 256;
 /// Maximum size of all proposed log entries that are not applied yet, in bytes.
 pub(crate) const MAX_BYTES_IN_FLIGHT: usize = 16 << 20;
-/// Time for which a proposal waits at a new leader.
-/// openraft rejects proposals until a majority has acknowledged the leader.
-const NEW_LEADER_WAIT: Duration = Duration::from_millis(500);
 /// Time for which a proposal waits for room among those in flight.
 const ADMISSION_WAIT: Duration = Duration::from_secs(5);
 const RETRY_DELAY: Duration = Duration::from_millis(5);
@@ -74,6 +72,8 @@ pub(crate) struct Proposer {
     count: Arc<Semaphore>,
     bytes: Arc<Semaphore>,
     max_entry_size: usize,
+    /// Time for which a proposal waits at a leader without a lease, which openraft requires.
+    lease_wait: Duration,
 }
 
 /// Signs log entries with the vault's log key and passes them to openraft.
@@ -90,7 +90,7 @@ pub(crate) struct EntrySigner {
 
 impl Proposer {
     /// Starts the task that signs and appends proposals, on the current runtime.
-    pub(crate) fn start(signer: EntrySigner, max_entry_size: usize) -> Self {
+    pub(crate) fn start(signer: EntrySigner, max_entry_size: usize, timeouts: Timeouts) -> Self {
         let (queue, jobs) = mpsc::channel(MAX_IN_FLIGHT);
         tokio::spawn(run(signer, jobs));
         Self {
@@ -98,6 +98,7 @@ impl Proposer {
             count: Arc::new(Semaphore::new(MAX_IN_FLIGHT)),
             bytes: Arc::new(Semaphore::new(MAX_BYTES_IN_FLIGHT)),
             max_entry_size,
+            lease_wait: timeouts.lease(),
         }
     }
 
@@ -136,12 +137,12 @@ impl Proposer {
             return Err(ProposeError::TooLarge { bytes, max: self.max_entry_size });
         }
         let _admitted = self.admit(bytes).await?;
-        let deadline = tokio::time::Instant::now() + NEW_LEADER_WAIT;
+        let deadline = tokio::time::Instant::now() + self.lease_wait;
         loop {
             match self.propose_once(Arc::clone(&body)).await? {
                 Ok(response) => return Ok(response.data.0),
-                // This node was just elected and waits for the first acknowledgements. Nothing was
-                // appended.
+                // This node was just elected, or the acknowledgements of its heartbeats are late.
+                // Nothing was appended.
                 Err(ClientWriteError::ForwardToLeader(forward))
                     if forward.leader_id.is_none() && tokio::time::Instant::now() < deadline =>
                 {
@@ -284,6 +285,7 @@ mod tests {
             count: Arc::new(Semaphore::new(MAX_IN_FLIGHT)),
             bytes: Arc::new(Semaphore::new(MAX_BYTES_IN_FLIGHT)),
             max_entry_size: MAX_BYTES_IN_FLIGHT,
+            lease_wait: Duration::ZERO,
         };
         let first = proposer.admit(MAX_BYTES_IN_FLIGHT).await.unwrap();
         let mut second = std::pin::pin!(proposer.admit(1));

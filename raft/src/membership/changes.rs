@@ -40,6 +40,8 @@ pub struct MemberView {
     pub voter: bool,
     /// Time since the last contact; zero for this node.
     pub since_contact: Duration,
+    /// Round trip from this node; `None` for this node and for a member that does not answer.
+    pub round_trip: Option<Duration>,
 }
 
 /// Adds, removes, promotes and demotes cluster members. All changes need the leader.
@@ -72,6 +74,7 @@ impl Members {
                 leader: leader == Some(*id),
                 voter: voters.contains(id) && self.view.keeps_vote(&directory, *id),
                 since_contact: self.view.time_since_contact(*id),
+                round_trip: self.view.peers.status(*id).and_then(|peer| peer.round_trip()),
             })
             .collect();
         views.sort_by(|a, b| a.node_id.cmp(&b.node_id));

@@ -23,35 +23,6 @@ pub const MIN_ENTRY_SIZE: u64 = 64 << 10;
 pub const MAX_ENTRY_SIZE: u64 = 2 << 20;
 const _: () = assert!(MAX_ENTRY_SIZE as usize * 2 <= crate::transport::frame::REPLICATION_LIMIT);
 
-/// Raft timeouts and maximum entry size, which all nodes share.
-/// The first node's configuration sets them.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, bincode::Encode, bincode::Decode)]
-pub struct ClusterParams {
-    /// Heartbeat interval, in milliseconds.
-    pub heartbeat_ms: u64,
-    /// Minimum election timeout, in milliseconds.
-    pub election_min_ms: u64,
-    /// Maximum election timeout, which is also the leader's lease, in milliseconds.
-    pub election_max_ms: u64,
-    /// Maximum size of a log entry, in bytes.
-    pub max_entry_size: u64,
-}
-
-impl ClusterParams {
-    /// Returns the default parameters with election timeouts for a `performance_multiplier`.
-    /// It is Vault's setting; 0 means 1.
-    pub fn scaled(performance_multiplier: u64, max_entry_size: u64) -> Self {
-        let factor = performance_multiplier.clamp(1, 10);
-        let max_entry_size = max_entry_size.clamp(MIN_ENTRY_SIZE, MAX_ENTRY_SIZE);
-        Self {
-            heartbeat_ms: 75 * factor,
-            election_min_ms: 250 * factor,
-            election_max_ms: 400 * factor,
-            max_entry_size,
-        }
-    }
-}
-
 /// Identity of a cluster member, stored in its data directory: ids, TLS key, certificates.
 #[derive(bincode::Encode, bincode::Decode)]
 pub struct Identity {
@@ -71,8 +42,10 @@ pub struct Identity {
     pub ca_cert_der: Vec<u8>,
     /// Certificates of further trusted CAs, DER. There is one while the CA is replaced.
     pub other_ca_certs_der: Vec<Vec<u8>>,
-    /// Parameters of the cluster.
-    pub params: ClusterParams,
+    /// Not used. The format of the file has three numbers here.
+    reserved: [u64; 3],
+    /// Maximum size of a log entry, in bytes. The first node's configuration sets it for all.
+    pub max_entry_size: u64,
     /// Whether the CA is temporary.
     /// A recovery creates one without keeping its key; the next unsealed leader replaces it.
     pub stand_in_ca: bool,
@@ -127,7 +100,7 @@ impl Identity {
         key: &NodeKey,
         cert_der: Vec<u8>,
         ca_cert_der: Vec<u8>,
-        params: ClusterParams,
+        max_entry_size: u64,
     ) -> Self {
         let key_pem = key.to_pkcs8_pem().to_string();
         Self {
@@ -139,7 +112,8 @@ impl Identity {
             cert_der,
             ca_cert_der,
             other_ca_certs_der: Vec::new(),
-            params,
+            reserved: [0; 3],
+            max_entry_size: max_entry_size.clamp(MIN_ENTRY_SIZE, MAX_ENTRY_SIZE),
             stand_in_ca: false,
         }
     }
@@ -256,8 +230,7 @@ mod tests {
 
     fn identity() -> Identity {
         let key = NodeKey::generate().expect("the generator works");
-        let params = ClusterParams::scaled(1, 1 << 20);
-        Identity::new([7; 16], 1, "n1".into(), 9, &key, vec![1; 400], vec![2; 400], params)
+        Identity::new([7; 16], 1, "n1".into(), 9, &key, vec![1; 400], vec![2; 400], 1 << 20)
     }
 
     #[test]

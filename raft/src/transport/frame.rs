@@ -10,7 +10,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 /// Version of the frame format on the cluster port.
-pub(crate) const VERSION: u8 = 1;
+pub(crate) const VERSION: u8 = 2;
 /// Length of a frame's header in bytes.
 pub(crate) const HEADER_LEN: usize = 16;
 /// Maximum payload of a frame from a peer that has not proved to hold the root key, in bytes.
@@ -182,7 +182,7 @@ mod tests {
     #[tokio::test]
     async fn unknown_or_truncated_frame_is_refused() {
         let good = bytes_of(&frame(b"hello")).await;
-        for (at, byte) in [(0, 2), (1, 0), (1, 200)] {
+        for (at, byte) in [(0, VERSION + 1), (1, 0), (1, 200)] {
             let mut out = good.clone();
             out[at] = byte;
             assert_eq!(read(&mut &out[..], 100).await.unwrap_err().kind(), io::ErrorKind::InvalidData);

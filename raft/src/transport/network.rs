@@ -11,7 +11,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use futures_util::{Stream, StreamExt as _};
+use futures_util::{Stream, StreamExt as _, stream};
 use keystead_storage::{CHUNK_BYTES, SnapshotFile, StorageError};
 use openraft::{
     OptionalSend,
@@ -38,10 +38,11 @@ use super::{
 };
 use crate::{
     state::machine::SnapshotData,
+    timeouts::Timeouts,
     types::{Member, RpcError, TypeConfig, io_error},
 };
 
-type AppendResult = Result<StreamAppendResult<TypeConfig>, RpcError>;
+type AppendAnswer = Result<StreamAppendResult<TypeConfig>, RpcError>;
 
 /// Time limit for one part of a snapshot.
 const PART_TIMEOUT: Duration = Duration::from_secs(30);
@@ -51,11 +52,12 @@ const PART_CHUNKS: u64 = 16;
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Creates openraft's network clients, one for each peer, over the connection pool.
+#[derive(Clone)]
 pub(crate) struct NetworkFactory {
     /// Connections to the other nodes.
     pub pool: Arc<Pool>,
-    /// Time limit for the answer to an append: twice the maximum election timeout.
-    pub append_timeout: Duration,
+    /// Timeouts of this node.
+    pub timeouts: Timeouts,
     /// Records the announced commit index.
     pub announced: Arc<AnnouncedCommit>,
 }
@@ -86,28 +88,19 @@ impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
     type Network = Network;
 
     async fn new_client(&mut self, target: u64, _node: &Member) -> Network {
-        self.client(target, false)
+        Network { node: self.clone(), target, is_for_heartbeats: false }
     }
 
     async fn new_heartbeat_client(&mut self, target: u64, _node: &Member) -> Network {
-        self.client(target, true)
-    }
-}
-
-impl NetworkFactory {
-    fn client(&self, target: u64, heartbeat: bool) -> Network {
-        let (pool, announced) = (self.pool.clone(), self.announced.clone());
-        Network { pool, target, heartbeat, append_timeout: self.append_timeout, announced }
+        Network { node: self.clone(), target, is_for_heartbeats: true }
     }
 }
 
 /// openraft's network client for one peer: votes, heartbeats, entries, snapshots.
 pub(crate) struct Network {
-    pool: Arc<Pool>,
+    node: NetworkFactory,
     target: u64,
-    heartbeat: bool,
-    append_timeout: Duration,
-    announced: Arc<AnnouncedCommit>,
+    is_for_heartbeats: bool,
 }
 
 fn unreachable(error: impl ToString) -> RpcError {
@@ -119,11 +112,89 @@ fn network(error: impl ToString) -> RpcError {
 }
 
 impl Network {
-    async fn control(&self, method: Method, body: Bytes, option: &RPCOption) -> Result<Bytes, RpcError> {
-        self.pool
-            .call(self.target, Channel::Control, method, &body, option.soft_ttl())
-            .await
-            .map_err(unreachable)
+    async fn control(&self, method: Method, body: Bytes) -> Result<Bytes, RpcError> {
+        let NetworkFactory { pool, timeouts, .. } = &self.node;
+        // The call ends just before openraft would drop it, so that the pool notices a dead connection.
+        let timeout = timeouts.lease() * 15 / 16;
+        pool.call(self.target, Channel::Control, method, &body, timeout).await.map_err(unreachable)
+    }
+
+    async fn heartbeat(&self, request: AppendEntriesRequest<TypeConfig>) -> AppendAnswer {
+        let answer = self.control(Method::Heartbeat, self.node.announced.encode(&request)).await?;
+        wire::decode_append_result(answer).map_err(network)
+    }
+
+    /// Sends the requests of `input` without waiting for each answer, and returns the answers.
+    async fn append<S>(&self, mut input: S) -> BoxStream<'_, AppendAnswer>
+    where
+        S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
+    {
+        // An error before the first request is polled would disable openraft's backoff.
+        let Some(first) = input.next().await else { return Box::pin(stream::empty()) };
+        let appends = match self.start_appends(stream::iter([first]).chain(input)).await {
+            Ok(appends) => appends,
+            Err(error) => return Box::pin(stream::iter([Err(error)])),
+        };
+        Box::pin(stream::unfold(Some(appends), move |appends| async move {
+            let mut appends = appends?;
+            // The channel closes when there are no more requests.
+            appends.sent.recv().await?;
+            let answer = self.next_answer(&mut appends.answers).await;
+            let continues = matches!(answer, Ok(Ok(_)));
+            Some((answer, continues.then_some(appends)))
+        }))
+    }
+
+    async fn start_appends<S>(&self, mut input: S) -> Result<Appends, RpcError>
+    where
+        S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
+    {
+        let node = self.node.clone();
+        let conn = node.pool.get(self.target, Channel::Bulk).await.map_err(unreachable)?;
+        let (stream, answers) = conn.open_stream().ok_or_else(|| unreachable("connection closed"))?;
+        let (count_sent, sent) = mpsc::unbounded_channel();
+        let sender = tokio::spawn(async move {
+            while let Some(request) = input.next().await {
+                if count_sent.send(()).is_err() || !stream.send(node.announced.encode(&request)).await {
+                    return;
+                }
+            }
+            stream.end().await;
+        });
+        Ok(Appends { answers, sent, sender, _conn: conn })
+    }
+
+    /// Waits for the answer to an append. Large entries may take long, unless the peer is silent.
+    async fn next_answer(&self, answers: &mut StreamReceiver) -> AppendAnswer {
+        let NetworkFactory { pool, timeouts, .. } = &self.node;
+        let started = Instant::now();
+        loop {
+            if let Ok(answer) = timeout(timeouts.answer(), answers.recv()).await {
+                let answer = answer.ok_or_else(|| unreachable("connection lost"))?;
+                return wire::decode_append_result(answer).map_err(network);
+            }
+            if pool.close_if_silent(self.target, Channel::Bulk) || started.elapsed() >= timeouts.stall() * 2 {
+                return Err(unreachable("no answer to an append in time"));
+            }
+        }
+    }
+}
+
+/// A pipelined stream of appends to one peer.
+struct Appends {
+    answers: StreamReceiver,
+    /// One item for each request that has no answer yet.
+    sent: mpsc::UnboundedReceiver<()>,
+    /// The task that sends the requests.
+    sender: JoinHandle<()>,
+    /// Keeps the connection open as long as the stream.
+    _conn: Arc<Conn>,
+}
+
+impl Drop for Appends {
+    /// Ends the sending task, because openraft holds a lock while the requests are polled.
+    fn drop(&mut self) {
+        self.sender.abort();
     }
 }
 
@@ -133,52 +204,42 @@ impl RaftNetworkV2<TypeConfig> for Network {
     async fn append_entries(
         &mut self,
         request: AppendEntriesRequest<TypeConfig>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RpcError> {
-        let answer = self.control(Method::Heartbeat, self.announced.encode(&request), &option).await?;
-        Ok(wire::decode_append_result(answer).map_err(network)?.into())
+        self.heartbeat(request).await.map(Into::into)
     }
 
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,
-        option: RPCOption,
-    ) -> BoxFuture<'s, Result<BoxStream<'s, AppendResult>, RpcError>>
+        _option: RPCOption,
+    ) -> BoxFuture<'s, Result<BoxStream<'s, AppendAnswer>, RpcError>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
-        // An error before the first request is polled would disable openraft's backoff.
-        let stream: BoxStream<'s, AppendResult> = if self.heartbeat {
-            let (pool, announced) = (self.pool.clone(), self.announced.clone());
-            Box::pin(heartbeats(pool, announced, self.target, input, option.soft_ttl()))
-        } else {
-            let start = Appends::Start {
-                input: Box::pin(input),
-                pool: self.pool.clone(),
-                target: self.target,
-                timeout: self.append_timeout,
-                announced: self.announced.clone(),
-            };
-            Box::pin(futures_util::stream::unfold(start, Appends::next))
+        let network = &*self;
+        let answers: BoxStream<'s, AppendAnswer> = match network.is_for_heartbeats {
+            true => Box::pin(input.then(move |request| network.heartbeat(request))),
+            false => Box::pin(stream::once(network.append(input)).flatten()),
         };
-        Box::pin(std::future::ready(Ok(stream)))
+        Box::pin(std::future::ready(Ok(answers)))
     }
 
     async fn vote(
         &mut self,
         request: VoteRequest<TypeConfig>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
-        let answer = self.control(Method::Vote, wire::encode_vote_request(&request), &option).await?;
+        let answer = self.control(Method::Vote, wire::encode_vote_request(&request)).await?;
         wire::decode_vote_response(answer).map_err(network)
     }
 
     async fn pre_vote(
         &mut self,
         request: VoteRequest<TypeConfig>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
-        let answer = self.control(Method::PreVote, wire::encode_vote_request(&request), &option).await?;
+        let answer = self.control(Method::PreVote, wire::encode_vote_request(&request)).await?;
         wire::decode_vote_response(answer).map_err(network)
     }
 
@@ -194,7 +255,7 @@ impl RaftNetworkV2<TypeConfig> for Network {
         };
         let send = async {
             // Connects first, so that nothing is read for an unreachable node.
-            let conn = self.pool.get(self.target, Channel::Snapshot).await.map_err(unreachable)?;
+            let conn = self.node.pool.get(self.target, Channel::Snapshot).await.map_err(unreachable)?;
             let file = spool.file().await.map_err(network)?;
             send_snapshot(&conn, &vote, file).await
         };
@@ -207,9 +268,9 @@ impl RaftNetworkV2<TypeConfig> for Network {
     async fn transfer_leader(
         &mut self,
         request: TransferLeaderRequest<TypeConfig>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<openraft::raft::TransferLeaderResponse<TypeConfig>, RpcError> {
-        self.control(Method::TransferLeader, wire::encode_transfer(&request), &option).await?;
+        self.control(Method::TransferLeader, wire::encode_transfer(&request)).await?;
         Ok(Ok(()))
     }
 }
@@ -250,125 +311,4 @@ async fn read_part(file: &Arc<SnapshotFile>, from: u64) -> io::Result<Vec<u8>> {
         Ok::<_, StorageError>(part)
     });
     read.await.map_err(io::Error::other)?.map_err(io_error)
-}
-
-fn heartbeats<S>(
-    pool: Arc<Pool>,
-    announced: Arc<AnnouncedCommit>,
-    target: u64,
-    input: S,
-    ttl: Duration,
-) -> impl Stream<Item = AppendResult>
-where
-    S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
-{
-    input.then(move |request| {
-        let pool = pool.clone();
-        let body = announced.encode(&request);
-        async move {
-            let answer = pool
-                .call(target, Channel::Control, Method::Heartbeat, &body, ttl)
-                .await
-                .map_err(unreachable)?;
-            wire::decode_append_result(answer).map_err(network)
-        }
-    })
-}
-
-/// A pipelined stream of appends to one peer.
-enum Appends<S> {
-    /// No request has been polled yet.
-    Start {
-        input: std::pin::Pin<Box<S>>,
-        pool: Arc<Pool>,
-        target: u64,
-        timeout: Duration,
-        announced: Arc<AnnouncedCommit>,
-    },
-    /// A task sends requests while answers are received here.
-    Running(Running),
-    /// The stream has ended.
-    Ended,
-}
-
-struct Running {
-    pool: Arc<Pool>,
-    target: u64,
-    answers: StreamReceiver,
-    /// Send times of the unanswered requests.
-    sent: mpsc::UnboundedReceiver<Instant>,
-    timeout: Duration,
-    _sender: SenderTask,
-}
-
-/// The task that sends requests.
-/// It ends with the stream, because openraft holds a lock while the requests are polled.
-struct SenderTask(JoinHandle<()>);
-
-impl Drop for SenderTask {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
-}
-
-impl<S> Appends<S>
-where
-    S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + 'static,
-{
-    async fn next(self) -> Option<(AppendResult, Self)> {
-        let mut running = match self {
-            Self::Ended => return None,
-            Self::Running(running) => running,
-            Self::Start { mut input, pool, target, timeout, announced } => {
-                let first = input.next().await?;
-                match start(input, first, &pool, target, timeout, announced).await {
-                    Ok(running) => running,
-                    Err(error) => return Some((Err(error), Self::Ended)),
-                }
-            }
-        };
-        // The channel closes when there are no more requests.
-        let sent = running.sent.recv().await?;
-        let deadline = sent.max(Instant::now() - running.timeout) + running.timeout;
-        let answer = timeout(deadline.duration_since(Instant::now()), running.answers.recv()).await;
-        let result = match answer {
-            Ok(Some(bytes)) => wire::decode_append_result(bytes).map_err(network),
-            Ok(None) => Err(unreachable("connection lost")),
-            Err(_) => {
-                running.pool.close_if_silent(running.target, Channel::Bulk);
-                Err(unreachable("no answer to an append in time"))
-            }
-        };
-        let over = !matches!(result, Ok(Ok(_)));
-        Some((result, if over { Self::Ended } else { Self::Running(running) }))
-    }
-}
-
-async fn start<S>(
-    mut input: std::pin::Pin<Box<S>>,
-    first: AppendEntriesRequest<TypeConfig>,
-    pool: &Arc<Pool>,
-    target: u64,
-    timeout: Duration,
-    announced: Arc<AnnouncedCommit>,
-) -> Result<Running, RpcError>
-where
-    S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + 'static,
-{
-    let conn = pool.get(target, Channel::Bulk).await.map_err(unreachable)?;
-    let (stream, answers) = conn.open_stream().ok_or_else(|| unreachable("connection closed"))?;
-    let (sent_tx, sent) = mpsc::unbounded_channel();
-    let task = tokio::spawn(async move {
-        // Keeps the connection open as long as the stream.
-        let _conn = conn;
-        let mut next = Some(first);
-        while let Some(request) = next {
-            if sent_tx.send(Instant::now()).is_err() || !stream.send(announced.encode(&request)).await {
-                return;
-            }
-            next = input.next().await;
-        }
-        stream.end().await;
-    });
-    Ok(Running { pool: pool.clone(), target, answers, sent, timeout, _sender: SenderTask(task) })
 }

@@ -1,7 +1,7 @@
 //! Last known status and addresses of the other nodes.
 
 use std::{
-    collections::HashMap,
+    collections::{HashMap, VecDeque},
     time::{Duration, Instant},
 };
 
@@ -14,6 +14,10 @@ use crate::leadership::node_status::NodeStatus;
 const MAX_CLOCK_AGE: Duration = Duration::from_secs(60);
 /// Number of TLS keys remembered per peer.
 const MAX_PRESENTED_KEYS: usize = 4;
+/// Number of round trips that are remembered per peer. A pause of the peer delays fewer than half.
+const ROUND_TRIPS: usize = 11;
+/// Time since the last frame of a peer after which its round trip is unknown.
+const MAX_ROUND_TRIP_AGE: Duration = Duration::from_secs(5);
 
 /// Last reported status, addresses and release of another node.
 #[derive(Debug, Clone)]
@@ -40,11 +44,26 @@ pub struct PeerStatus {
     pub proven_level: Option<u32>,
     /// Wall clock in milliseconds since the Unix epoch, and when it was read.
     clock: Option<(u64, Instant)>,
+    /// Durations of the last pings, the newest last.
+    round_trips: VecDeque<Duration>,
     /// SHA-256 of the public keys that the peer used for TLS, the newest last.
     presented_keys: Vec<[u8; 32]>,
 }
 
 impl PeerStatus {
+    /// Returns the median duration of the last pings; `None` if the peer does not answer.
+    pub fn round_trip(&self) -> Option<Duration> {
+        let mut sorted = Vec::from_iter(self.round_trips.iter().copied());
+        sorted.sort_unstable();
+        let median = sorted.get(sorted.len().saturating_sub(1) / 2).copied();
+        median.filter(|_| self.last_heard.elapsed() <= MAX_ROUND_TRIP_AGE)
+    }
+
+    /// Returns the round trip if it rests on enough pings for a warning.
+    pub(crate) fn steady_round_trip(&self) -> Option<Duration> {
+        self.round_trip().filter(|_| self.round_trips.len() >= ROUND_TRIPS / 2)
+    }
+
     /// Returns the current wall clock of the peer, in milliseconds since the Unix epoch.
     /// `None` if the peer has not reported it within the last minute.
     pub fn wall_ms(&self) -> Option<u64> {
@@ -75,6 +94,7 @@ impl Peers {
             proven_addresses: None,
             proven_level: None,
             clock: None,
+            round_trips: VecDeque::new(),
             presented_keys: Vec::new(),
         });
         peer.node_id.clone_from(&hello.node_id);
@@ -118,6 +138,16 @@ impl Peers {
         self.update(raft_id, |peer| {
             peer.free_bytes = Some(free_bytes);
             peer.flushed_index = peer.flushed_index.max(flushed_index);
+        });
+    }
+
+    /// Records the duration of a ping.
+    pub(crate) fn record_round_trip(&self, raft_id: u64, round_trip: Duration) {
+        self.update(raft_id, |peer| {
+            if peer.round_trips.len() == ROUND_TRIPS {
+                peer.round_trips.pop_front();
+            }
+            peer.round_trips.push_back(round_trip);
         });
     }
 

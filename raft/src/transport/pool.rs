@@ -1,6 +1,10 @@
 //! Connections to the other nodes, opened on demand.
 
-use std::{collections::HashMap, sync::Arc, time::Duration};
+use std::{
+    collections::HashMap,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use bytes::Bytes;
 use keystead_limits::LogRateLimiter;
@@ -21,12 +25,14 @@ use crate::{
     keys::root_key_proof::{self, End},
     leadership::node_status::{LocalStatus, NodeStatus},
     membership::directory::DirectoryCache,
+    timeouts::Timeouts,
 };
 
+/// Time limit for opening a TCP connection, which takes one round trip.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time limit for one connection attempt, including the TLS handshake and the hello messages.
-const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time since the last frame of a peer after which an unanswered call closes the connection.
-const MAX_SILENCE: Duration = Duration::from_secs(1);
+/// It does not depend on the multiplier, so that a node can report a network that is too slow for it.
+const DIAL_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Why this node cannot connect to another one.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -58,7 +64,8 @@ pub(crate) enum DialError {
     NotProven(String),
 }
 
-type Slot = Arc<AsyncMutex<Option<Arc<Conn>>>>;
+/// The result of the last connection attempt, and when it ended.
+type Slot = Arc<AsyncMutex<Option<(Result<Arc<Conn>, DialError>, Instant)>>>;
 
 /// Outgoing connections to the other nodes, one for each node and [`Channel`].
 pub(crate) struct Pool {
@@ -68,6 +75,7 @@ pub(crate) struct Pool {
     peers: Arc<Peers>,
     application: Arc<dyn Application>,
     local_status: Arc<LocalStatus>,
+    timeouts: Timeouts,
     slots: Mutex<HashMap<(u64, Channel), Slot>>,
     /// The last refusal by a member since a connection succeeded. Each is logged once.
     refused: Mutex<Option<Refusal>>,
@@ -104,9 +112,10 @@ impl Pool {
         peers: Arc<Peers>,
         application: Arc<dyn Application>,
         local_status: Arc<LocalStatus>,
+        timeouts: Timeouts,
     ) -> Self {
         let (slots, refused, hints) = (Mutex::default(), Mutex::default(), Mutex::default());
-        Self { local_node, tls, directory, peers, application, local_status, slots, refused, hints }
+        Self { local_node, tls, directory, peers, application, local_status, timeouts, slots, refused, hints }
     }
 
     /// Returns the connection to a peer for a channel. Connects if there is none.
@@ -122,22 +131,21 @@ impl Pool {
 
     async fn get_now(&self, peer: u64, channel: Channel) -> Result<Arc<Conn>, DialError> {
         let slot = self.slots.lock().entry((peer, channel)).or_default().clone();
-        // Concurrent callers wait for the same attempt.
+        let asked = Instant::now();
+        // Concurrent callers get the result of the same attempt. Otherwise their attempts would queue up.
         let mut slot = slot.lock().await;
-        if let Some(conn) = slot.as_ref().filter(|conn| !conn.is_closed()) {
-            return Ok(conn.clone());
+        match &*slot {
+            Some((Ok(conn), _)) if !conn.is_closed() => return Ok(conn.clone()),
+            Some((Err(error), ended)) if *ended > asked => return Err(error.clone()),
+            _ => *slot = None,
         }
-        *slot = None;
-        let conn = match self.dial(peer, channel).await {
-            Ok(conn) => Arc::new(conn),
-            Err(error) => {
-                self.record_refusal(&error);
-                return Err(error);
-            }
-        };
-        *self.refused.lock() = None;
-        *slot = Some(conn.clone());
-        Ok(conn)
+        let dialled = self.dial(peer, channel).await.map(Arc::new);
+        match &dialled {
+            Ok(_) => *self.refused.lock() = None,
+            Err(error) => self.record_refusal(error),
+        }
+        *slot = Some((dialled.clone(), Instant::now()));
+        dialled
     }
 
     fn record_refusal(&self, error: &DialError) {
@@ -169,12 +177,14 @@ impl Pool {
         self.slots.lock().retain(|(_, channel), _| !channel.needs_root_key_proof());
     }
 
-    /// Closes a connection after an unanswered call if the peer has been silent for a second.
+    /// Closes a connection after an unanswered call if the peer is silent. Returns whether it is.
     /// The next call then connects again and does not wait for a TCP timeout.
-    pub(crate) fn close_if_silent(&self, peer: u64, channel: Channel) {
-        if !self.peers.heard_within(peer, MAX_SILENCE) {
+    pub(crate) fn close_if_silent(&self, peer: u64, channel: Channel) -> bool {
+        let is_silent = !self.peers.heard_within(peer, self.timeouts.answer());
+        if is_silent {
             self.slots.lock().remove(&(peer, channel));
         }
+        is_silent
     }
 
     /// Returns why a member refused this node; `None` if a connection has succeeded since.
@@ -222,7 +232,9 @@ impl Pool {
     async fn dial_address(&self, peer: u64, channel: Channel, address: &str) -> Result<Conn, DialError> {
         let unreachable =
             |error: &dyn std::fmt::Display| DialError::Unreachable(format!("{address}: {error}"));
-        let tcp = TcpStream::connect(address).await.map_err(|e| unreachable(&e))?;
+        let tcp = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await;
+        let tcp = tcp.map_err(|_| unreachable(&format_args!("no answer within {CONNECT_TIMEOUT:?}")))?;
+        let tcp = tcp.map_err(|e| unreachable(&e))?;
         tcp.set_nodelay(true).map_err(|e| unreachable(&e))?;
         set_keepalive(&tcp).map_err(|e| unreachable(&e))?;
         let (config, own_key) = self.tls.client_config_and_key(Some(peer));

@@ -91,9 +91,6 @@ pub(crate) struct Server {
     pub clock: Arc<ClusterClock>,
     /// Records messages of the leader.
     pub contact: Arc<LeaderContact>,
-    /// Set while this node refuses votes after its start.
-    /// The restart made it forget the lease that it had granted.
-    pub votes_paused: Arc<AtomicBool>,
     /// Runtime for forwarded requests.
     pub requests: tokio::runtime::Handle,
     /// Open connections.
@@ -495,7 +492,7 @@ impl Server {
 
     async fn vote(&self, body: Bytes, is_pre_vote: bool) -> Result<Bytes, String> {
         let request: VoteRequest<TypeConfig> = wire::decode_vote_request(body).map_err(|e| e.to_string())?;
-        if self.votes_paused.load(Ordering::Acquire) {
+        if !self.view.may_vote() {
             let (vote, last) = {
                 let metrics = self.view.raft.metrics();
                 let metrics = metrics.borrow_watched();

@@ -28,8 +28,8 @@ use crate::{
     seal::SealConfig,
 };
 
-/// Maximum time to wait for the response of one node.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum time to wait for the response of one node. A new connection takes three round trips.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(4);
 const PATH: &str = "/v1/sys/storage/raft/bootstrap/init-lock";
 
 #[derive(Debug, Default, PartialEq, Eq)]

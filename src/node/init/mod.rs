@@ -354,8 +354,8 @@ impl VaultNode {
             feature_level: super::feature_level(),
             ..Directory::default()
         };
-        let params = self.settings.params;
-        let identity = Identity::new(cluster_id, 1, node_id, raft_id, &key, cert, ca_cert, params);
+        let max_entry_size = self.settings.max_entry_size;
+        let identity = Identity::new(cluster_id, 1, node_id, raft_id, &key, cert, ca_cert, max_entry_size);
         let name = self.settings.cluster_name.clone();
         let name = name.unwrap_or_else(|| format!("vault-cluster-{}", hex::encode(random_array::<4>())));
         let name = ClusterName { id: uuid::format(&cluster_id), name };
@@ -396,7 +396,7 @@ impl VaultNode {
         self.keys.set_provisional(Some(keys));
         cluster.identity.save(&self.data_dir()).map_err(|e| failed("saving the identity")(&e))?;
         let replica = self
-            .start_replica(Arc::new(cluster.identity), true, Some(cluster.directory))
+            .start_replica(Arc::new(cluster.identity), Some(cluster.directory))
             .await
             .map_err(|e| failed("starting replication")(&e))?;
         replica.bootstrap().await.map_err(|e| failed("creating the cluster")(&e))?;

@@ -17,7 +17,7 @@ use serde_json::{Map, Value, json};
 use tokio::task::AbortHandle;
 
 use super::{
-    Answer, JoinState, Reply, bytes, decode_params,
+    Answer, JoinState, Reply, bytes,
     target::{Obstacle, reasons},
     text,
 };
@@ -340,14 +340,14 @@ impl VaultNode {
         };
         let field = |name| bytes(data, name).ok_or_else(false_leader);
         let (certificate, ca_certificate) = (field("certificate")?, field("ca_certificate")?);
-        let (directory, params, mac) = (field("directory")?, field("params")?, field("mac")?);
+        let (directory, max_entry_size, mac) = (field("directory")?, field("max_entry_size")?, field("mac")?);
         let reply = Reply {
             challenge,
             answer_mac,
             certificate: &certificate,
             ca_certificate: &ca_certificate,
             directory: &directory,
-            params: &params,
+            max_entry_size: &max_entry_size,
         };
         if !reply.mac(keys).verify(&mac) {
             return Err(false_leader());
@@ -355,7 +355,7 @@ impl VaultNode {
         if let Some(enrolled) = enrolled {
             enrolled.check_join_response(&certificate, &ca_certificate).map_err(JoinFailure::Permanent)?;
         }
-        let params = decode_params(&params).ok_or_else(false_leader)?;
+        let max_entry_size = u64::from_be_bytes(max_entry_size.try_into().map_err(|_| false_leader())?);
         let (directory, _) = Directory::decode(&directory).map_err(|_| false_leader())?;
         let others = directory.authorities.iter().filter(|other| other.cert_der != ca_certificate);
         let others = others.map(|other| other.cert_der.clone()).collect();
@@ -367,13 +367,13 @@ impl VaultNode {
             key,
             certificate,
             ca_certificate,
-            params,
+            max_entry_size,
         );
         identity.other_ca_certs_der = others;
         let refused = |e: &dyn std::fmt::Display| JoinFailure::Permanent(e.to_string());
         identity.save(&self.data_dir()).map_err(|e| refused(&e))?;
         forget_enrolment(&self.data_dir());
-        self.start_replica(Arc::new(identity), false, Some(directory)).await.map_err(|e| refused(&e))?;
+        self.start_replica(Arc::new(identity), Some(directory)).await.map_err(|e| refused(&e))?;
         tracing::info!(through = target.address, "this node has joined the cluster");
         Ok(())
     }

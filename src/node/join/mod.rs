@@ -18,7 +18,7 @@ use std::{sync::Arc, time::Instant};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
 use keystead_limits::LogRateLimiter;
-use keystead_raft::{ClusterParams, Consensus as _, DirectoryMember, Enrolment, PinnedKey, Replica};
+use keystead_raft::{Consensus as _, DirectoryMember, Enrolment, PinnedKey, Replica};
 use keystead_tls::{ClusterId, PeerName};
 use parking_lot::{Mutex, RwLock};
 use serde_json::{Map, Value, json};
@@ -107,7 +107,7 @@ struct Reply<'a> {
     pub certificate: &'a [u8],
     pub ca_certificate: &'a [u8],
     pub directory: &'a [u8],
-    pub params: &'a [u8],
+    pub max_entry_size: &'a [u8],
 }
 
 impl Reply<'_> {
@@ -118,7 +118,7 @@ impl Reply<'_> {
             self.certificate,
             self.ca_certificate,
             self.directory,
-            self.params,
+            self.max_entry_size,
         ];
         keys.join_mac(REPLY_TAG, &parts)
     }
@@ -132,24 +132,6 @@ pub(super) fn text<'a>(map: &'a Map<String, Value>, name: &str) -> Option<&'a st
 /// Returns a field of a message that is encoded in base64.
 pub(super) fn bytes(map: &Map<String, Value>, name: &str) -> Option<Vec<u8>> {
     BASE64.decode(text(map, name)?).ok()
-}
-
-fn encode_params(params: &ClusterParams) -> Vec<u8> {
-    [params.heartbeat_ms, params.election_min_ms, params.election_max_ms, params.max_entry_size]
-        .iter()
-        .flat_map(|value| value.to_be_bytes())
-        .collect()
-}
-
-fn decode_params(bytes: &[u8]) -> Option<ClusterParams> {
-    let mut values = bytes.chunks_exact(8).map(|c| u64::from_be_bytes(c.try_into().unwrap_or_default()));
-    let params = ClusterParams {
-        heartbeat_ms: values.next()?,
-        election_min_ms: values.next()?,
-        election_max_ms: values.next()?,
-        max_entry_size: values.next()?,
-    };
-    (bytes.len() == 32).then_some(params)
 }
 
 impl VaultNode {
@@ -249,7 +231,7 @@ async fn admit(
     let directory = replica.members.admit(member).await.map_err(membership_error)?;
     tracing::info!(node_id = answer.node_id, "a node joined the cluster");
     let directory = directory.encode(|signed| Ok::<_, ApiError>(keys.directory_mac(signed)))?;
-    let params = encode_params(&replica.params());
+    let max_entry_size = replica.max_entry_size().to_be_bytes();
     let ca_certificate = authority.cert_der();
     let reply = Reply {
         challenge: answer.challenge,
@@ -257,13 +239,13 @@ async fn admit(
         certificate: &certificate,
         ca_certificate,
         directory: &directory,
-        params: &params,
+        max_entry_size: &max_entry_size,
     };
     Ok(json::into_object(json!({
         "certificate": BASE64.encode(&certificate),
         "ca_certificate": BASE64.encode(ca_certificate),
         "directory": BASE64.encode(&directory),
-        "params": BASE64.encode(&params),
+        "max_entry_size": BASE64.encode(max_entry_size),
         "mac": BASE64.encode(reply.mac(keys).finish()),
     })))
 }
@@ -294,17 +276,4 @@ fn certify_member(
         joined_ms: since_ms,
     };
     Ok((member, certificate))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn cluster_parameters_are_encoded_and_decoded() {
-        let params = ClusterParams::scaled(2, 1 << 20);
-        assert_eq!(decode_params(&encode_params(&params)), Some(params));
-        assert_eq!(decode_params(&[0; 31]), None);
-        assert_eq!(decode_params(&[0; 40]), None);
-    }
 }

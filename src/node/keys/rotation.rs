@@ -31,8 +31,6 @@ use crate::{
 const PENDING_TTL: Duration = Duration::from_secs(60);
 /// Maximum number of such root keys: one for each of two successive leaders, and two in reserve.
 const MAX_PENDING: usize = 4;
-/// Maximum time for a member to confirm that it has the new root key.
-const SEND_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of attempts if other changes of the keyring interfere.
 const ATTEMPTS: usize = 8;
 const FORMAT: u8 = 1;
@@ -137,7 +135,7 @@ impl VaultNode {
         let generation = config.root_generation;
         let keyring = keyring.seal(&root, config.vault_id, generation);
         let body = encode(&config.root_commitment, &root);
-        let took = replica.distribute_root_key(&body, SEND_TIMEOUT).await;
+        let took = replica.distribute_root_key(&body).await;
         self.keep_root(config.root_commitment, root);
         let (config_key, keyring_key) = (records::seal_config_key(), records::keyring_key());
         writes.push(Write::Put { key: config_key.clone(), value: config.encode().into() });

@@ -142,7 +142,6 @@ fn recovered_directory(
 
 #[cfg(test)]
 mod tests {
-    use keystead_raft::ClusterParams;
     use keystead_tls::NodeKey;
 
     use super::*;
@@ -150,8 +149,7 @@ mod tests {
     #[test]
     fn removed_node_can_be_recovered_as_the_only_member() {
         let key = NodeKey::generate().unwrap();
-        let params = ClusterParams::scaled(1, 1 << 20);
-        let identity = Identity::new([8; 16], 2, "n3".into(), 3, &key, vec![1; 40], vec![2; 40], params);
+        let identity = Identity::new([8; 16], 2, "n3".into(), 3, &key, vec![1; 40], vec![2; 40], 1 << 20);
         let member = |raft_id: u64| DirectoryMember {
             raft_id,
             node_id: format!("n{raft_id}"),

@@ -433,7 +433,7 @@ async fn propose_chunks_and_commit(
 ) -> Result<(Version, u64), ApiError> {
     let restore: [u8; 16] = random_array();
     // A cluster can have a lower limit for entries.
-    let chunk_bytes = RESTORE_CHUNK_BYTES.min(replica.params().max_entry_size as usize / 2);
+    let chunk_bytes = RESTORE_CHUNK_BYTES.min(replica.max_entry_size() as usize / 2);
     let (chunks, mut ready) = mpsc::channel(IN_FLIGHT);
     let plan = Arc::new(plan);
     let (planned, archive) = (Arc::clone(&plan), archive.to_owned());

@@ -63,7 +63,7 @@ async fn three_nodes_vote_soon_after_unsealing() {
         let output =
             clis[0].run(&["operator", "raft", "list-peers"]).await.map_err(|error| error.to_string())?;
         let lines = normalized_lines(&output.stdout);
-        let voters = lines.iter().filter(|line| line.ends_with(" true yes")).count();
+        let voters = lines.iter().filter(|line| line.contains(" true yes ")).count();
         if voters == 3 { Ok(lines) } else { Err(format!("{}{}", output.stdout, output.stderr)) }
     })
     .await
@@ -73,7 +73,7 @@ async fn three_nodes_vote_soon_after_unsealing() {
         "took {:?}",
         last_share.elapsed()
     );
-    assert_eq!(peers[0], "Node Address State Voter Answers");
+    assert_eq!(peers[0], "Node Address State Voter Answers Round Trip");
     assert_eq!(peers.iter().filter(|line| line.contains(" leader ")).count(), 1);
     assert_eq!(peers.iter().filter(|line| line.contains(" follower ")).count(), 2);
     for (at, line) in (0..3).zip(&peers[2..]) {

@@ -132,12 +132,11 @@ fn forged_reply(answer: &Value, cluster_id: [u8; 16], mac: &[u8]) -> Value {
     let csr = STANDARD.decode(answer["csr"].as_str().unwrap()).unwrap();
     let directory = Directory { cluster_id, epoch: 1, ..Directory::default() };
     let directory = directory.encode(|_| Ok::<_, ()>([7; 32])).unwrap();
-    let params: Vec<u8> = [75u64, 250, 400, 1 << 20].iter().flat_map(|value| value.to_be_bytes()).collect();
     json!({ "data": {
         "certificate": STANDARD.encode(ca.sign_csr(&csr, &name).unwrap()),
         "ca_certificate": STANDARD.encode(ca.cert_der()),
         "directory": STANDARD.encode(directory),
-        "params": STANDARD.encode(params),
+        "max_entry_size": STANDARD.encode((1u64 << 20).to_be_bytes()),
         "mac": STANDARD.encode(mac),
     } })
 }

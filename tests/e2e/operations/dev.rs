@@ -111,12 +111,7 @@ async fn dev_nodes_3_starts_a_working_cluster() {
         assert_eq!((got.code, got.stdout.trim_end()), (0, "s3cr3t"), "{}", got.stderr);
     }
     let peers = cli.run(&["operator", "raft", "list-peers"]).await.unwrap();
-    assert_eq!(
-        peers.stdout.lines().filter(|line| line.trim_end().ends_with("yes")).count(),
-        3,
-        "{}",
-        peers.stdout
-    );
+    assert_eq!(peers.stdout.lines().filter(|line| line.contains(" yes ")).count(), 3, "{}", peers.stdout);
 
     // Ctrl-C at a terminal signals the whole process group. Signalling only the parent must be
     // enough.

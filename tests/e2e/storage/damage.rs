@@ -12,7 +12,7 @@ use std::{
 
 use crate::common::storage_writer::{EXIT_COMPLETE, EXIT_OPEN_FAILED, Random, fill, start_check};
 use keystead_chaos::node::copy_directory;
-use keystead_raft::{ClusterParams, Identity};
+use keystead_raft::Identity;
 use keystead_storage::{DataDir, LogEngineName};
 use keystead_tls::NodeKey;
 
@@ -40,8 +40,8 @@ fn original(at: &Path, acknowledged: &Path, engine: LogEngineName) {
     fill(&dir, acknowledged, 1, ENTRIES);
     let segments = fs::read_dir(dir.log_dir()).unwrap().count();
     assert!(segments > 1, "an older segment of the log can be damaged, too");
-    let (key, params) = (NodeKey::generate().unwrap(), ClusterParams::scaled(1, 1 << 20));
-    let identity = Identity::new([7; 16], 1, "n1".into(), 5, &key, vec![1; 500], vec![2; 500], params);
+    let key = NodeKey::generate().unwrap();
+    let identity = Identity::new([7; 16], 1, "n1".into(), 5, &key, vec![1; 500], vec![2; 500], 1 << 20);
     identity.save(at).unwrap();
     // Tells the check to expect an identity.
     let mut text = fs::read_to_string(acknowledged).unwrap();

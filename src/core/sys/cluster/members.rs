@@ -1,5 +1,7 @@
 //! `sys/storage/raft/*`, `sys/step-down` and `sys/ha/safe-to-stop`: the members of the cluster.
 
+use std::time::Duration;
+
 use keystead_raft::{AutopilotConfig, AutopilotState, MembershipError, ServerState};
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -147,10 +149,18 @@ fn raft_configuration(call: &Call<'_>, _: NoFields, _: &mut Transaction) -> Hand
                 fields["silent_for"] =
                     go_duration(i64::try_from(silent.as_secs()).unwrap_or(i64::MAX)).into();
             }
+            if let Some(round_trip) = server.round_trip {
+                fields["round_trip"] = round_trip_text(round_trip).into();
+            }
             fields
         })
         .collect();
     Ok(ResponseBody::data(json::object([("config", json!({ "index": 0, "servers": servers }))])))
+}
+
+/// Formats a round trip as a duration of Go, in milliseconds with one decimal place.
+pub(super) fn round_trip_text(round_trip: Duration) -> String {
+    format!("{:.1}ms", round_trip.as_secs_f64() * 1_000.0)
 }
 
 /// Compares the states of all members.

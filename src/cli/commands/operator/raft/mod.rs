@@ -68,9 +68,10 @@ fn peers_table(servers: &[Value]) -> String {
             silent if silent.is_empty() => "yes".to_owned(),
             silent => format!("no, for {silent}"),
         };
-        vec![text("node_id"), text("address"), state.to_owned(), text("voter"), answers]
+        let round_trip = server.get("round_trip").map_or_else(|| "n/a".to_owned(), output::format_go);
+        vec![text("node_id"), text("address"), state.to_owned(), text("voter"), answers, round_trip]
     };
-    let header = ["Node", "Address", "State", "Voter", "Answers"];
+    let header = ["Node", "Address", "State", "Voter", "Answers", "Round Trip"];
     output::table(&header, &servers.iter().map(row).collect::<Vec<_>>())
 }
 
@@ -283,14 +284,14 @@ n3      n/a       not compared: gone";
     #[test]
     fn peers_are_printed_as_a_table() {
         let servers = json!([
-            {"node_id": "n1", "address": "127.0.0.1:8201", "leader": true, "voter": true},
+            {"node_id": "n1", "address": "127.0.0.1:8201", "leader": true, "voter": true, "round_trip": "48.2ms"},
             {"node_id": "n2", "address": "127.0.0.1:8203", "leader": false, "voter": false, "silent_for": "15s"},
         ]);
         let expected = "\
-Node    Address           State       Voter    Answers
-----    -------           -----       -----    -------
-n1      127.0.0.1:8201    leader      true     yes
-n2      127.0.0.1:8203    follower    false    no, for 15s";
+Node    Address           State       Voter    Answers        Round Trip
+----    -------           -----       -----    -------        ----------
+n1      127.0.0.1:8201    leader      true     yes            48.2ms
+n2      127.0.0.1:8203    follower    false    no, for 15s    n/a";
         assert_eq!(peers_table(servers.as_array().unwrap()), expected);
     }
 }

@@ -264,7 +264,7 @@ fn next_steps(node_id: &str, cluster_id: &str, epoch: u64, external_ca: bool, mo
 mod tests {
     use std::{sync::mpsc, time::Duration};
 
-    use keystead_raft::{ClusterParams, Directory, Identity, test_support::entry};
+    use keystead_raft::{Directory, Identity, test_support::entry};
     use keystead_storage::{
         ApplyEntry, ApplyOp, Command, DataDir, Done, EncryptedState as _, LogEntry, LogId, RaftLog as _,
         RecordKey, Txn, Write,
@@ -286,8 +286,9 @@ mod tests {
     fn removed_member(path: &Path) {
         let dir = DataDir::open(path).unwrap();
         let key = keystead_tls::NodeKey::generate().unwrap();
-        let params = ClusterParams::scaled(1, 1 << 20);
-        Identity::new([7; 16], 1, "n3".into(), 3, &key, vec![1; 40], vec![2; 40], params).save(path).unwrap();
+        Identity::new([7; 16], 1, "n3".into(), 3, &key, vec![1; 40], vec![2; 40], 1 << 20)
+            .save(path)
+            .unwrap();
         let config = init(&InitParams { shares: 1, threshold: 1, now_ms: 1 }).unwrap().seal_config;
         let directory = Directory { cluster_id: [7; 16], tombstones: vec![3], ..Directory::default() };
         let writes = vec![
