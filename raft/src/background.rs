@@ -9,7 +9,6 @@ use keystead_storage::{EncryptedState, RaftLog};
 use tokio::sync::watch;
 
 use crate::{
-    clock::ClusterClock,
     cluster_view::ClusterView,
     membership::{directory::DirectoryMember, directory_writer::DirectoryWriter},
     state::spool::Spools,
@@ -67,22 +66,6 @@ async fn ping(view: &ClusterView, pool: &Arc<Pool>, id: u64) {
     // The peer read its clock about halfway between request and answer.
     if round_trip <= view.timeouts.answer() {
         view.peers.record_clock(id, u64::from_be_bytes(*wall_ms), sent + round_trip / 2);
-    }
-}
-
-/// Requests the cluster time from the leader every second, on an unsealed standby.
-/// The leader sends it on a channel that needs a proof of the root key.
-pub(crate) async fn follow_cluster_time(view: ClusterView, pool: Arc<Pool>, clock: Arc<ClusterClock>) {
-    loop {
-        tokio::time::sleep(INTERVAL).await;
-        let leader = view.leader().filter(|_| view.follows_a_leader() && !view.local_status.is_sealed());
-        let Some(leader) = leader else { continue };
-        let call = pool.call(leader, Channel::ReadIndex, Method::Time, &[], view.timeouts.answer());
-        match call.await.as_deref().map(<[u8]>::first_chunk::<8>) {
-            Ok(Some(time)) => clock.record_leader_time(u64::from_be_bytes(*time)),
-            Ok(None) => {}
-            Err(error) => tracing::debug!(%error, "the leader does not report cluster time"),
-        }
     }
 }
 

@@ -11,6 +11,7 @@ use tokio::sync::watch;
 use crate::{
     clock::wall_ms,
     consensus::Leadership,
+    health::progress::ProgressWatch,
     leadership::node_status::{LocalStatus, NodeStatus},
     membership::directory::{Directory, DirectoryCache},
     state::machine::Raft,
@@ -34,6 +35,8 @@ pub(crate) struct ClusterView {
     pub local_status: Arc<LocalStatus>,
     /// The current leader.
     pub leadership: watch::Receiver<Leadership>,
+    /// How long entries have waited, while this node leads.
+    pub progress_watch: Arc<ProgressWatch>,
     /// Timeouts of this node.
     pub timeouts: Timeouts,
     /// Start of this process.
@@ -43,6 +46,7 @@ pub(crate) struct ClusterView {
 /// Last log entry of the leader, and the last one that each follower is known to have.
 pub(crate) struct ReplicationProgress {
     last: Option<keystead_storage::LogId>,
+    committed_index: u64,
     purged: Option<keystead_storage::LogId>,
     followers: std::collections::BTreeMap<u64, keystead_storage::LogId>,
     local: u64,
@@ -52,6 +56,11 @@ impl ReplicationProgress {
     /// Returns the index of the last entry in the leader's log.
     pub(crate) fn last_index(&self) -> u64 {
         self.last.map_or(0, |last| last.index)
+    }
+
+    /// Returns the index of the last committed entry.
+    pub(crate) fn committed_index(&self) -> u64 {
+        self.committed_index
     }
 
     /// Returns term and index of the last log entry that a node is known to have.
@@ -90,8 +99,9 @@ impl ClusterView {
 
     /// Returns whether this node may vote for another one.
     /// It may not for one lease after its start, because it has forgotten the lease that it granted.
+    /// Neither may it while it lacks entries that it had acknowledged.
     pub(crate) fn may_vote(&self) -> bool {
-        self.started.elapsed() >= Timeouts::default().lease()
+        self.started.elapsed() >= Timeouts::default().lease() && !self.local_status.reversion.is_pending()
     }
 
     /// Returns whether a Raft id is that of this node.
@@ -100,13 +110,14 @@ impl ClusterView {
     }
 
     /// Returns the time since the last message from a node.
-    /// For a node without contact it is the uptime of this process.
+    /// For a node without contact it counts from its join, or from the start of this process.
     pub(crate) fn time_since_contact(&self, raft_id: u64) -> Duration {
         if self.is_local(raft_id) {
             return Duration::ZERO;
         }
-        let peer = self.peers.status(raft_id);
-        peer.map_or_else(|| self.started.elapsed(), |peer| peer.last_heard.elapsed())
+        let heard = self.peers.status(raft_id).map(|peer| peer.last_heard);
+        // A node that joins may have been heard long before, while it was refused.
+        heard.max(self.directory.known_since(raft_id)).unwrap_or(self.started).elapsed()
     }
 
     /// Returns the last known status of a node, or the default if there was no contact.
@@ -133,6 +144,7 @@ impl ClusterView {
         let followers = metrics.replication.iter().flatten();
         ReplicationProgress {
             last: metrics.last_log.as_ref().map(to_storage),
+            committed_index: metrics.local_committed.map_or(0, |id| id.index),
             purged: metrics.purged.as_ref().map(to_storage),
             followers: followers.filter_map(|(id, at)| Some((*id, to_storage(at.as_ref()?)))).collect(),
             local: self.local_node.raft_id,

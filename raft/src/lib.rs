@@ -33,8 +33,9 @@
 //!    linearizable reads (section 6.4).
 //! 4. `transport/`: the cluster port.
 //! 5. `membership/`: the directory, changes of members (Raft paper, section 6), autopilot.
-//! 6. `keys/`: TLS keys of the cluster port, and the root key between nodes.
-//! 7. [`recovery`] from a lost quorum.
+//! 6. `health/`: whether this node and the other members can serve.
+//! 7. `keys/`: TLS keys of the cluster port, and the root key between nodes.
+//! 8. [`recovery`] from a lost quorum.
 //!
 //! Sources: the [Raft paper](https://raft.github.io/raft.pdf) and [Ongaro's
 //! dissertation](https://github.com/ongardie/dissertation).
@@ -49,6 +50,7 @@ mod codec;
 mod consensus;
 #[cfg(test)]
 mod fuzz_tests;
+mod health;
 mod keys;
 mod leadership;
 mod log;
@@ -69,6 +71,9 @@ pub use consensus::{
     BoxFuture, Consensus, DiskShortage, ForwardError, LeaderInfo, Leadership, MAX_LEADER_WAIT, ProposeError,
     ProposeOutcome, ReadBarrier, ReadError,
 };
+pub use health::members::{Problem, failure_tolerance};
+pub use health::safe_to_stop::{RESTART_TEST_TIMEOUT, StopSafety};
+pub use health::warnings::MemberWarnings;
 pub use keys::accepted::{CertificateRequest, KeyRotationStep};
 pub use keys::enrolment::{Enrolment, EnrolmentError, OwnCertificate};
 pub use keys::remote_unseal::{MemberProbe, ProbeResult, RemoteUnseal};
@@ -81,8 +86,6 @@ pub use membership::directory::{
     AutopilotConfig, CaCertificate, Directory, DirectoryMember, KeyRotation, MembershipError, PinnedKey,
 };
 pub use membership::identity::{Identity, IdentityError, MAX_ENTRY_SIZE, MIN_ENTRY_SIZE, random_raft_id};
-pub use membership::safe_to_stop::{RESTART_TEST_TIMEOUT, StopSafety};
-pub use membership::warnings::MemberWarnings;
 pub use replica::Replica;
 pub use start::{ReplicaConfig, StartError};
 pub use state::verification::{MemberDigest, Verification, Verifier};

@@ -19,6 +19,7 @@ use crate::{
         BoxFuture, Consensus, DiskShortage, ForwardError, Leadership, MAX_LEADER_WAIT, ProposeError,
         ProposeOutcome, ReadBarrier, ReadError, wait_until_leader_replaced,
     },
+    health::{probe::Check, warnings::MemberWarnings},
     keys::{remote_unseal::RemoteUnseal, rotation::TlsKeys},
     leadership::{
         node_status::{LocalStatus, NodeStatus},
@@ -26,7 +27,7 @@ use crate::{
         transfer::LeadershipTransfers,
     },
     log::proposer::Proposer,
-    membership::{autopilot::Autopilot, changes::Members, directory::Directory, warnings::MemberWarnings},
+    membership::{autopilot::Autopilot, changes::Members, directory::Directory},
     state::{machine::ClusterEpoch, observer::read_directory, verification::Verifier},
     transport::{
         conn::{CallError, Method},
@@ -299,6 +300,10 @@ impl Consensus for Replica {
                     return Err(ForwardError::Lost("it is no longer the leader".into()));
                 }
             };
+            if answer.is_ok() {
+                // Under load a probe may wait long behind requests that succeed.
+                self.view.local_status.health.record(Check::Forward, None, Instant::now());
+            }
             answer.map_err(|error| match error {
                 CallError::NotSent(text) => ForwardError::NotSent(text),
                 CallError::Lost => ForwardError::Lost("connection lost".into()),

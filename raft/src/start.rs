@@ -17,10 +17,14 @@ use tokio::{runtime, sync::watch};
 
 use crate::{
     application::Application,
-    background::{LogPurger, disconnect_removed, follow_cluster_time, ping_members, update_addresses},
+    background::{LogPurger, disconnect_removed, ping_members, update_addresses},
     clock::{ClusterClock, SuspendWatch},
     cluster_view::ClusterView,
     consensus::Leadership,
+    health::{
+        probe::{probe_forwarding, probe_reads},
+        warnings::MemberWarnings,
+    },
     keys::{accepted::trust_directory_cas, remote_unseal::RemoteUnseal, rotation::TlsKeys},
     leadership::{
         monitor::{LeaderContact, LeadershipMonitor, send_heartbeats},
@@ -30,6 +34,7 @@ use crate::{
     },
     log::{
         proposer::{EntrySigner, Proposer},
+        reversion::LogReversion,
         store::LogStore,
     },
     membership::{
@@ -37,9 +42,8 @@ use crate::{
         changes::Members,
         directory::{Directory, DirectoryCache},
         directory_writer::DirectoryWriter,
-        identity::{Identity, random_raft_id},
+        identity::{Identity, IdentityError, random_raft_id},
         reconciler::MembershipReconciler,
-        warnings::MemberWarnings,
     },
     replica::Replica,
     state::{
@@ -98,6 +102,9 @@ pub enum StartError {
     /// The key or the certificate of the identity is invalid.
     #[error("the node's identity cannot be used: {0}")]
     Identity(#[from] keystead_tls::Error),
+    /// A file of the data directory cannot be read.
+    #[error(transparent)]
+    File(#[from] IdentityError),
     /// The operating system reported an error.
     #[error(transparent)]
     Io(#[from] std::io::Error),
@@ -209,6 +216,8 @@ fn raft_config(timeouts: Timeouts) -> Result<openraft::Config, StartError> {
         replication_lag_threshold: 1_000_000,
         install_snapshot_timeout: 60_000,
         backoff: "20ms 50ms 100ms ..500ms".into(),
+        // The member then stays out of elections until it has caught up: see `log::reversion`.
+        allow_log_reversion: Some(true),
         enable_leader_restore: Some(false),
         ..openraft::Config::default()
     }
@@ -247,8 +256,10 @@ async fn start_openraft(
     let log_store = LogStore::new(parts.log.clone());
     let is_running = parts.raft_is_running.clone();
     let state_machine = StateMachine::start(parts)?;
+    let metrics = network.metrics.clone();
     let raft = Raft::new(identity.raft_id, config, network, log_store, state_machine).await;
     let raft = raft.map_err(|e| StartError::Raft(e.to_string()))?;
+    metrics.get_or_init(|| raft.metrics());
     is_running.store(true, Ordering::Release);
     Ok(raft)
 }
@@ -272,8 +283,15 @@ async fn start(config: ReplicaConfig, requests: runtime::Handle) -> Result<Repli
     config.dir.disk().watch()?;
     let disk = config.dir.disk().clone();
     let log_on_sled = config.dir.log_engine() == LogEngineName::Sled;
-    let local_status =
-        LocalStatus::new(application.clone(), disk.clone(), config.preferred_leader, log_on_sled);
+    let reversion = LogReversion::load(config.dir.path(), (identity.cluster_id, identity.raft_id))?;
+    let local_status = LocalStatus::new(
+        application.clone(),
+        disk.clone(),
+        config.preferred_leader,
+        log_on_sled,
+        timeouts,
+        reversion,
+    );
     let local_status = Arc::new(local_status);
     let peers = Arc::new(Peers::default());
     let pool = Arc::new(Pool::new(
@@ -306,7 +324,14 @@ async fn start(config: ReplicaConfig, requests: runtime::Handle) -> Result<Repli
     let spools = Arc::new(Spools::new(config.dir.snapshots_dir()));
     let (applied_sender, applied) = watch::channel(applied_index);
     let announced = Arc::new(AnnouncedCommit::default());
-    let network = NetworkFactory { pool: pool.clone(), timeouts, announced: announced.clone() };
+    let network = NetworkFactory {
+        pool: pool.clone(),
+        timeouts,
+        announced: announced.clone(),
+        has_resigned: Arc::default(),
+        metrics: Arc::default(),
+    };
+    let has_resigned = network.has_resigned.clone();
     let state_machine = StateMachineParts {
         state: state.clone(),
         log: log.clone(),
@@ -329,6 +354,7 @@ async fn start(config: ReplicaConfig, requests: runtime::Handle) -> Result<Repli
         local_node,
         local_status,
         leadership,
+        progress_watch: Arc::default(),
         timeouts,
         started: Instant::now(),
     };
@@ -356,7 +382,6 @@ async fn start(config: ReplicaConfig, requests: runtime::Handle) -> Result<Repli
         state: state.clone(),
         application: application.clone(),
         read_index: read_index.clone(),
-        clock: clock.clone(),
         contact: contact.clone(),
         requests,
         connections: connections.clone(),
@@ -377,6 +402,7 @@ async fn start(config: ReplicaConfig, requests: runtime::Handle) -> Result<Repli
         clock: clock.clone(),
         contact,
         transfers: transfers.clone(),
+        has_resigned,
         leadership: leadership_sender,
         shortage: shortage_sender,
     };
@@ -445,7 +471,7 @@ fn spawn_tasks(
     purger: LogPurger,
     removed: watch::Receiver<u64>,
 ) {
-    let Replica { view, pool, connections, clock, .. } = replica;
+    let Replica { view, pool, connections, read_index, .. } = replica;
     tokio::spawn(MembershipReconciler { view: view.clone() }.run());
     tokio::spawn(replica.autopilot.clone().run());
     tokio::spawn(replica.tls_keys.clone().run());
@@ -454,7 +480,8 @@ fn spawn_tasks(
     tokio::spawn(purger.run());
     tokio::spawn(send_heartbeats(view.raft.clone()));
     tokio::spawn(ping_members(view.clone(), pool.clone()));
-    tokio::spawn(follow_cluster_time(view.clone(), pool.clone(), clock.clone()));
+    tokio::spawn(probe_reads(view.clone(), read_index.clone()));
+    tokio::spawn(probe_forwarding(view.clone(), pool.clone()));
     tokio::spawn(update_addresses(view.clone(), directory));
     tokio::spawn(disconnect_removed(view.clone(), pool.clone(), connections.clone(), removed));
 }

@@ -1,8 +1,10 @@
 //! The members of the cluster as the request pipeline sees them.
 
+use std::time::Duration;
+
 use keystead_raft::{
     AutopilotConfig, AutopilotState, BoxFuture, ClusterTlsKeys, KeyRotation, MembershipError, NodeStatus,
-    StopSafety, Verification,
+    Problem, StopSafety, Verification,
 };
 use serde_json::{Map, Value};
 
@@ -29,6 +31,10 @@ pub struct MemberState {
     pub is_self: bool,
     /// `None` if it does not answer.
     pub status: Option<NodeStatus>,
+    /// Why it cannot serve; `None` if it is healthy. Only the leader knows all problems.
+    pub problem: Option<Problem>,
+    /// Round trip from the node that has asked.
+    pub round_trip: Option<Duration>,
 }
 
 /// What the request pipeline needs to show and change the members of the cluster.

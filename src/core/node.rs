@@ -375,8 +375,8 @@ pub struct HealthFacts {
     pub standby: bool,
     /// Whether a leader is known, which may be this node.
     pub leader_known: bool,
-    /// Whether no leader was known for longer than an election takes.
-    pub leaderless: bool,
+    /// Whether this node is unsealed, and has not been able to serve for longer than an election takes.
+    pub cannot_serve: bool,
     /// Whether the cluster has removed this node.
     pub removed: bool,
     /// The reason why this node has stopped permanently.
@@ -405,8 +405,8 @@ impl HealthFacts {
             HealthState::Uninitialized
         } else if self.sealed {
             HealthState::Sealed
-        } else if self.leaderless {
-            HealthState::Leaderless
+        } else if self.cannot_serve {
+            HealthState::Unhealthy
         } else if self.standby {
             HealthState::Standby
         } else {

@@ -310,7 +310,7 @@ impl Node for FakeNode {
             sealed: status.sealed,
             standby: !leadership.is_self,
             leader_known: leadership.leader.is_some(),
-            leaderless: leadership.is_leaderless(),
+            cannot_serve: leadership.is_leaderless(),
             removed: false,
             failure: None,
             warnings: self.warnings.lock().clone(),

@@ -120,8 +120,8 @@ pub enum HealthState {
     Uninitialized,
     /// The node is sealed for good, because its data is damaged or its disk has failed.
     Failed,
-    /// The node is unsealed and knows no leader.
-    Leaderless,
+    /// The node is unsealed, but cannot serve: it has no leader, or its reads or writes keep failing.
+    Unhealthy,
     /// The node was removed from the cluster.
     Removed,
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use keystead_raft::{
     AutopilotConfig, AutopilotState, BoxFuture, ClusterTlsKeys, KeyRotation, MembershipError, ProbeResult,
-    Replica, StepDownError, StopSafety, Verification,
+    Problem, Replica, StepDownError, StopSafety, Verification,
 };
 use serde_json::{Map, Value};
 
@@ -53,9 +53,15 @@ impl Membership for VaultNode {
                     matches!(probe.result, ProbeResult::Unreachable(_) | ProbeResult::Refused(_))
                 })
             };
+            let health = replica.autopilot.state().servers;
             let states = replica.members.list().into_iter().map(|member| {
                 let node = nodes.iter().find(|node| node.name == member.node_id);
+                let server = health.iter().find(|server| server.raft_id == member.raft_id);
+                // The probe is newer than autopilot's threshold for silence.
+                let silent = is_silent(member.raft_id).then_some(Problem::Silent(member.since_contact));
                 MemberState {
+                    problem: silent.or_else(|| server?.problem),
+                    round_trip: member.round_trip,
                     api_address: node.map(|node| node.api_address.clone()).unwrap_or_default(),
                     version: node.map(|node| node.version.clone()).unwrap_or_default(),
                     voter: member.voter,

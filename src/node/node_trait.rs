@@ -173,7 +173,7 @@ impl Node for VaultNode {
             sealed,
             standby: sealed || !leads,
             leader_known: leadership.as_ref().is_some_and(|l| l.leader.is_some()),
-            leaderless: !sealed && leadership.is_some_and(|l| l.is_leaderless()),
+            cannot_serve: !sealed && replica.as_ref().is_some_and(|replica| replica.warnings.cannot_serve()),
             removed: replica.as_ref().is_some_and(|replica| replica.warnings.is_removed()),
             warnings: [
                 public(members),

@@ -69,7 +69,7 @@ fn status(state: HealthState) -> &'static str {
         HealthState::Sealed => "sealed",
         HealthState::Uninitialized => "not initialized",
         HealthState::Failed => "stopped serving after a failure: see keystead status",
-        HealthState::Leaderless => "standby, without a leader",
+        HealthState::Unhealthy => "cannot serve: see keystead status",
         HealthState::Removed => "removed from the cluster",
     }
 }

@@ -3,6 +3,7 @@
 
 use std::time::{Duration, Instant};
 
+use super::members::{Limits, MemberFacts, Problem, counts_for_quorum};
 use crate::{
     cluster_view::ClusterView,
     leadership::node_status::NodeStatus,
@@ -40,33 +41,16 @@ pub struct StopSafety {
 #[derive(Debug, Clone)]
 struct OtherVoter {
     node_id: String,
-    /// Time since the last contact.
-    silent: Duration,
     node_status: NodeStatus,
-    /// Number of log entries that the voter lacks; `None` if unknown.
-    behind: Option<u64>,
-    /// Whether the voter lacks entries that the leader no longer has.
-    needs_snapshot: bool,
+    problem: Option<Problem>,
 }
 
 impl OtherVoter {
     /// Why the voter cannot be part of a quorum; `None` if it can.
-    fn unavailable(&self, max_behind: u64) -> Option<String> {
-        let name = &self.node_id;
-        if self.silent > AVAILABLE {
-            return Some(format!("{name} has not answered for {} s", self.silent.as_secs()));
-        }
-        if self.node_status.disk_full {
-            return Some(format!("the disk of {name} is full"));
-        }
-        match self.behind {
-            None => Some(format!("the replication progress of {name} is not known yet")),
-            _ if self.needs_snapshot => Some(format!(
-                "{name} has not received a snapshot that it needs; if it takes long, see the log of {name}"
-            )),
-            Some(behind) if behind > max_behind => Some(format!("{name} is {behind} log entries behind")),
-            Some(_) => None,
-        }
+    fn unavailable(&self) -> Option<String> {
+        self.problem
+            .filter(|_| !counts_for_quorum(self.problem))
+            .map(|problem| problem.describe(&self.node_id))
     }
 }
 
@@ -138,20 +122,13 @@ fn warnings_about(voter: &OtherVoter) -> Vec<String> {
 
 /// Decides whether the member `node_id` with the status `own` may stop.
 /// `others` are the remaining voters.
-fn decide(
-    node_id: &str,
-    is_voter: bool,
-    own: NodeStatus,
-    others: &[OtherVoter],
-    max_behind: u64,
-) -> StopSafety {
+fn decide(node_id: &str, is_voter: bool, own: NodeStatus, others: &[OtherVoter]) -> StopSafety {
     let mut safety = StopSafety { node_id: node_id.to_owned(), leads: own.leads, ..StopSafety::default() };
     safety.reasons = restart_problems(node_id, own);
     let voters = others.len() + usize::from(is_voter);
     let quorum = voters / 2 + 1;
-    let unavailable: Vec<String> = others.iter().filter_map(|voter| voter.unavailable(max_behind)).collect();
-    let available: Vec<&OtherVoter> =
-        others.iter().filter(|voter| voter.unavailable(max_behind).is_none()).collect();
+    let unavailable: Vec<String> = others.iter().filter_map(|voter| voter.unavailable()).collect();
+    let available: Vec<&OtherVoter> = others.iter().filter(|voter| voter.unavailable().is_none()).collect();
     if is_voter && available.len() < quorum {
         let why =
             if unavailable.is_empty() { String::new() } else { format!(": {}", unavailable.join("; ")) };
@@ -180,15 +157,15 @@ fn decide(
     safety
 }
 
+/// The limits are shorter than autopilot's, because the stop would follow at once.
 fn other_voters(view: &ClusterView, without: u64) -> Vec<OtherVoter> {
-    let (directory, progress) = (view.directory.current(), view.progress());
+    let directory = view.directory.current();
+    let limits = Limits { silent: AVAILABLE, stuck: view.timeouts.lease(), ..Limits::of_autopilot(view) };
     let voters = view.raft.voter_ids().filter(|id| *id != without);
     let voter = |id: u64| OtherVoter {
         node_id: directory.node_id_of(id),
-        silent: view.time_since_contact(id),
         node_status: view.node_status(id),
-        behind: progress.missing_entries(id),
-        needs_snapshot: progress.needs_snapshot(id),
+        problem: MemberFacts::of(view, id).problem(limits),
     };
     voters.map(voter).collect()
 }
@@ -203,8 +180,7 @@ fn assess(view: &ClusterView, node_id: &str) -> Option<StopSafety> {
         if view.time_since_contact(id) <= REACHABLE { view.node_status(id) } else { NodeStatus::default() };
     let own = NodeStatus { leads: view.leader() == Some(id), ..reported };
     let others = other_voters(view, id);
-    let mut safety =
-        decide(node_id, voters.contains(&id), own, &others, directory.autopilot.max_trailing_logs);
+    let mut safety = decide(node_id, voters.contains(&id), own, &others);
     if voters.iter().any(|id| directory.member(*id).is_none_or(|member| !member.voter)) {
         safety.reasons.push("a voter is being removed; try again in a moment".to_owned());
     }
@@ -256,14 +232,18 @@ impl Replica {
     }
 }
 
-/// Waits until every reachable voter has reported its status once more, at most 1.5 seconds.
+/// Waits until every reachable voter has reported its status once more, and has all present entries.
+/// It waits for 1.5 seconds at most, or longer with a multiplier.
 async fn refresh_status(view: &ClusterView) {
-    let started = Instant::now();
+    let (started, last_index) = (Instant::now(), view.progress().last_index());
     let is_outdated = |id: u64| {
         let last = view.peers.status(id).map(|peer| peer.last_heard);
-        !view.is_local(id) && last.is_some_and(|last| last < started && last.elapsed() <= REACHABLE)
+        let lacks_entries = view.progress().last_log_id(id).is_none_or(|last| last.index < last_index);
+        !view.is_local(id)
+            && last.is_some_and(|last| (last < started || lacks_entries) && last.elapsed() <= REACHABLE)
     };
-    while started.elapsed() < AVAILABLE && view.raft.voter_ids().any(is_outdated) {
+    while started.elapsed() < AVAILABLE.max(view.timeouts.answer()) && view.raft.voter_ids().any(is_outdated)
+    {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
@@ -274,9 +254,8 @@ pub(crate) fn why_no_transfer_target(view: &ClusterView) -> String {
     if others.is_empty() {
         return "there is no other voter".to_owned();
     }
-    let reason = |other: &OtherVoter| match other.unavailable(0) {
-        Some(why) => why,
-        None if other.node_status.sealed => format!("{} is sealed", other.node_id),
+    let reason = |other: &OtherVoter| match other.problem {
+        Some(problem) => problem.describe(&other.node_id),
         None => format!("{} did not win an election", other.node_id),
     };
     others.iter().map(reason).collect::<Vec<_>>().join("; ")
@@ -284,11 +263,13 @@ pub(crate) fn why_no_transfer_target(view: &ClusterView) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use super::{super::members::LogFacts, *};
 
     fn other(node_id: &str, silent_s: u64, behind: Option<u64>, node_status: NodeStatus) -> OtherVoter {
-        let silent = Duration::from_secs(silent_s);
-        OtherVoter { node_id: node_id.into(), silent, node_status, behind, needs_snapshot: false }
+        let log = Some(LogFacts { behind, ..LogFacts::default() });
+        let facts = MemberFacts { silent: Duration::from_secs(silent_s), status: node_status, log };
+        let problem = facts.problem(Limits { silent: AVAILABLE, stuck: AVAILABLE, behind: 1_000 });
+        OtherVoter { node_id: node_id.into(), node_status, problem }
     }
 
     fn fine(node_id: &str) -> OtherVoter {
@@ -300,7 +281,7 @@ mod tests {
     }
 
     fn reasons(others: &[OtherVoter]) -> String {
-        decide("n1", true, NodeStatus::default(), others, 1_000).reasons.join(" | ")
+        decide("n1", true, NodeStatus::default(), others).reasons.join(" | ")
     }
 
     #[test]
@@ -311,9 +292,9 @@ mod tests {
         assert!(sealed_one.starts_with("only 1 of 3 voters would remain unsealed"), "{sealed_one}");
         assert!(sealed_one.ends_with("n3 is sealed; unseal it first"), "{sealed_one}");
         let itself = NodeStatus { sealed: true, ..NodeStatus::default() };
-        assert_eq!(decide("n1", true, itself, &[fine("n2"), fine("n3")], 1).reasons, [""; 0]);
+        assert_eq!(decide("n1", true, itself, &[fine("n2"), fine("n3")]).reasons, [""; 0]);
         let five = [fine("n2"), fine("n3"), fine("n4"), sealed("n5")];
-        assert_eq!(decide("n1", true, NodeStatus::default(), &five, 1).warnings, ["n5 is sealed"]);
+        assert_eq!(decide("n1", true, NodeStatus::default(), &five).warnings, ["n5 is sealed"]);
         assert_eq!(reasons(&five), "");
     }
 
@@ -326,7 +307,7 @@ mod tests {
         assert_eq!(reasons(&[fine("n2"), stopped]), format!("{lost}n3 has not answered for 2 s"));
         let behind = other("n3", 0, Some(5_000), NodeStatus::default());
         assert_eq!(reasons(&[fine("n2"), behind]), format!("{lost}n3 is 5000 log entries behind"));
-        let incomplete = OtherVoter { needs_snapshot: true, ..fine("n3") };
+        let incomplete = OtherVoter { problem: Some(Problem::NeedsSnapshot), ..fine("n3") };
         let reason = reasons(&[fine("n2"), incomplete]);
         assert!(reason.starts_with(&format!("{lost}n3 has not received a snapshot")), "{reason}");
         let full = other("n3", 0, Some(0), NodeStatus { disk_full: true, ..NodeStatus::default() });
@@ -340,10 +321,10 @@ mod tests {
     #[test]
     fn expired_listener_certificate_is_a_reason_or_a_warning() {
         let bad = NodeStatus { certificate_bad: true, ..NodeStatus::default() };
-        let own = decide("n1", true, bad, &[fine("n2"), fine("n3")], 1_000);
+        let own = decide("n1", true, bad, &[fine("n2"), fine("n3")]);
         assert!(own.reasons[0].starts_with("clients could not connect to n1"), "{own:?}");
         let refused = |node_id| other(node_id, 0, Some(0), bad);
-        let one = decide("n1", true, NodeStatus::default(), &[refused("n2"), fine("n3")], 1_000);
+        let one = decide("n1", true, NodeStatus::default(), &[refused("n2"), fine("n3")]);
         assert!(one.reasons.is_empty() && one.warnings[0].contains("certificate of n2"), "{one:?}");
         assert_eq!(
             reasons(&[refused("n2"), sealed("n3")]),
@@ -354,7 +335,7 @@ mod tests {
     #[test]
     fn node_that_cannot_restart_must_not_stop() {
         let others = [fine("n2"), fine("n3")];
-        let reasons = |own: NodeStatus| decide("n1", true, own, &others, 1_000).reasons.join(" | ");
+        let reasons = |own: NodeStatus| decide("n1", true, own, &others).reasons.join(" | ");
         let seals_down = NodeStatus { seals_down: true, ..NodeStatus::default() };
         assert_eq!(reasons(seals_down), "n1 would stay sealed: none of its seals works");
         // The node is sealed already, so a restart changes nothing.
@@ -373,7 +354,7 @@ mod tests {
     #[test]
     fn non_voter_may_always_stop() {
         let silent = other("n3", 12, Some(0), NodeStatus::default());
-        let safety = decide("n4", false, NodeStatus::default(), &[fine("n2"), silent], 1_000);
+        let safety = decide("n4", false, NodeStatus::default(), &[fine("n2"), silent]);
         assert!(safety.reasons.is_empty());
         assert_eq!(safety.warnings, ["n3 has not answered for 12 s"]);
     }

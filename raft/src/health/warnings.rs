@@ -7,11 +7,13 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use keystead_storage::units;
 
-use super::autopilot::{Autopilot, ServerState};
+use super::{members::Problem, probe::Fault};
 use crate::{
     application::Application,
     clock::{ClusterClock, wall_ms},
     cluster_view::ClusterView,
+    leadership::node_status::NodeStatus,
+    membership::autopilot::Autopilot,
     timeouts::Timeouts,
     transport::{handshake::Refusal, pool::Pool},
 };
@@ -30,9 +32,10 @@ const LOG_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum Topic {
     NoQuorum,
+    CannotServe,
     Silent(String),
     DiskFull(String),
-    Lagging(String),
+    Unhealthy(String),
     Clock(String),
     ClusterTime,
     SlowNetwork,
@@ -45,7 +48,8 @@ impl Topic {
             Self::NoQuorum => "a quorum answers again".into(),
             Self::Silent(node_id) => format!("{node_id} answers again, or is no longer a member"),
             Self::DiskFull(node_id) => format!("the disk of {node_id} has space again"),
-            Self::Lagging(node_id) => format!("{node_id} has caught up"),
+            Self::Unhealthy(node_id) => format!("the warning about {node_id} has ended"),
+            Self::CannotServe => "the warning that this node cannot serve has ended".into(),
             Self::Clock(node_id) => format!("the clock of {node_id} is right again"),
             Self::ClusterTime => "cluster time agrees with the clocks again".into(),
             Self::SlowNetwork => "the round trips between the nodes are within the limit again".into(),
@@ -135,6 +139,8 @@ impl MemberWarnings {
                 self.application.fence(&Refusal::Removed.to_string());
                 return;
             }
+            let is_healthy = !self.view.local_status.is_sealed() && !self.cannot_serve();
+            metrics::gauge!("keystead_node_healthy").set(f64::from(u8::from(is_healthy)));
             let warnings = self.by_topic();
             for (topic, text) in &warnings {
                 if !logged.contains_key(topic) {
@@ -158,19 +164,80 @@ impl MemberWarnings {
         warnings.into_values().collect()
     }
 
+    /// Returns whether this node is unsealed, and has not been able to serve for longer than an election takes.
+    pub fn cannot_serve(&self) -> bool {
+        let status = self.view.local_status.current();
+        status.cannot_serve || (!status.sealed && self.view.leadership.borrow().is_leaderless())
+    }
+
     /// Explains to a client why this node has no leader, or cannot follow it.
     pub fn why_no_leader(&self) -> String {
         if let Some(why) = self.refusal().or_else(|| self.lost_quorum()) {
             return why;
         }
-        let full = self.full_disks();
+        let full = self.members_where(|status| status.disk_full);
         if !full.is_empty() {
             return format!("Disk full on {}. Free space there or enlarge the file system.", full.join(", "));
         }
-        match self.view.follows_a_leader() {
-            true => "This node lags behind the leader. Try again in a few seconds.".into(),
-            false => "An election is in progress. Try again in a few seconds.".into(),
+        [Some(self.cause()), self.slow_network()].into_iter().flatten().collect::<Vec<_>>().join(" ")
+    }
+
+    /// Explains why this node cannot serve, although a majority of the voters answers.
+    fn cause(&self) -> String {
+        let view = &self.view;
+        let health = &view.local_status.health;
+        let leader = if view.raft.is_leader() { Some(view.local_node.raft_id) } else { view.leader() };
+        let Some(leader) = leader else { return self.why_no_election() };
+        let name = view.directory.current().node_id_of(leader);
+        match health.fault().or_else(|| health.last_fault()) {
+            _ if view.node_status(leader).sealed => {
+                format!(
+                    "The leader {name} is sealed, and no unsealed voter has taken over yet. Unseal {name}."
+                )
+            }
+            Some(Fault::LeaderStalled) => format!(
+                "The leader {name} commits nothing: a majority does not acknowledge its entries in time. Check the disks of \
+                 the voters, and that large packets pass between them (MTU)."
+            ),
+            Some(Fault::Behind) => format!(
+                "The log entries of the leader {name} do not arrive here in time. If this node does not catch up, check its \
+                 disk, and that large packets reach it (MTU)."
+            ),
+            Some(Fault::NoAnswer) if !view.is_local(leader) => format!(
+                "The heartbeats of the leader {name} arrive, but calls to it get no answer. Check that this node can connect \
+                 to the cluster port of {name} (firewall), and that large packets pass (MTU)."
+            ),
+            _ => format!("The leader {name} did not answer in time. Try again in a few seconds."),
         }
+    }
+
+    /// Explains why this node knows no leader, although a majority of the voters answers.
+    fn why_no_election(&self) -> String {
+        let view = &self.view;
+        if let Some(leader) = view.peers.reported_leader(REACHABLE).filter(|_| self.cannot_serve()) {
+            let name = view.directory.current().node_id_of(leader);
+            return format!(
+                "{name} leads, but its heartbeats do not arrive here. Check that {name} can connect to the cluster port of \
+                 this node (firewall)."
+            );
+        }
+        let reverted = self.members_where(|status| status.log_went_back);
+        if !reverted.is_empty() {
+            return format!(
+                "No leader can be elected without {}, which lost log entries and must not vote before a leader has sent \
+                 them again. Start the other voters. If they are lost for good, run `keystead operator raft recover \
+                 -config=FILE` on the voter with the newest data.",
+                reverted.join(", ")
+            );
+        }
+        match self.cannot_serve() {
+            true => {
+                "This node knows no leader, although a majority answers. Check that all nodes can connect to \
+                     each other's cluster ports."
+            }
+            false => "An election is in progress. Try again in a few seconds.",
+        }
+        .into()
     }
 
     /// Returns why the other members refuse this node; `None` while a leader is known.
@@ -218,11 +285,12 @@ impl MemberWarnings {
         no_quorum(&self.view.local_node.node_id, &self.silent(REACHABLE, |id| voters.contains(&id)))
     }
 
-    /// Node ids of the members with a full disk.
-    fn full_disks(&self) -> Vec<String> {
+    /// Node ids of the members that have this status.
+    fn members_where(&self, has_status: impl Fn(NodeStatus) -> bool) -> Vec<String> {
         let directory = self.view.directory.current();
-        let full = directory.members.iter().filter(|member| self.view.node_status(member.raft_id).disk_full);
-        full.map(|member| member.node_id.clone()).collect()
+        let found =
+            directory.members.iter().filter(|member| has_status(self.view.node_status(member.raft_id)));
+        found.map(|member| member.node_id.clone()).collect()
     }
 
     /// Adds the wrong clocks. Also updates the metric of this node's clock.
@@ -278,16 +346,26 @@ impl MemberWarnings {
         slowest.map(|(round_trip, node_id)| slow_network(node_id, round_trip, timeouts))
     }
 
-    /// Adds the members that do not catch up. Only the leader knows them.
-    fn lag_warnings(&self, warnings: &mut BTreeMap<Topic, String>) {
-        let state = self.autopilot.state();
-        let last_index = state.servers.iter().map(|server| server.last_index).max().unwrap_or(0);
-        let since = |server: &ServerState| wall_ms().saturating_sub(server.stable_since_ms);
-        for server in state.servers {
-            if server.answers && !server.healthy && since(&server) > CATCH_UP_MS {
-                let behind = last_index - server.last_index;
-                let text = format!("{} is {behind} log entries behind the leader.", server.node_id);
-                warnings.insert(Topic::Lagging(server.node_id), text);
+    /// Adds the unhealthy members, unless their problem has another warning or is likely to pass.
+    fn member_warnings(&self, warnings: &mut BTreeMap<Topic, String>) {
+        let has_quorum = !warnings.contains_key(&Topic::NoQuorum);
+        for server in self.autopilot.state().servers {
+            let Some(problem) = server.problem else { continue };
+            let is_reported = match problem {
+                Problem::Silent(_) | Problem::DiskFull | Problem::Sealed => false,
+                Problem::LogWentBack => true,
+                // A member that has stopped is stuck before it counts as silent.
+                Problem::Stuck(_) => server.last_contact <= REACHABLE,
+                Problem::CannotServe => {
+                    has_quorum && server.last_contact <= REACHABLE && !self.view.is_local(server.raft_id)
+                }
+                Problem::NeedsSnapshot | Problem::UnknownProgress | Problem::Behind(_) => {
+                    wall_ms().saturating_sub(server.stable_since_ms) > CATCH_UP_MS
+                }
+            };
+            if is_reported {
+                let text = format!("{}.", problem.describe(&server.node_id));
+                warnings.insert(Topic::Unhealthy(server.node_id), text);
             }
         }
     }
@@ -301,19 +379,23 @@ impl MemberWarnings {
         }
         if let Some(text) = self.lost_quorum() {
             warnings.insert(Topic::NoQuorum, text);
+        } else if self.cannot_serve() && self.refusal().is_none() {
+            warnings.insert(Topic::CannotServe, format!("This node cannot serve requests. {}", self.cause()));
         }
         let threshold = Duration::from_millis(directory.autopilot.last_contact_threshold_ms);
         for SilentMember { node_id, silent } in self.silent(threshold, |id| !self.view.is_local(id)) {
             let text = format!("{node_id} has not answered for {}.", units::duration(silent));
             warnings.insert(Topic::Silent(node_id), text);
         }
-        for node_id in self.full_disks().into_iter().filter(|node_id| *node_id != local_node.node_id) {
+        for node_id in self
+            .members_where(|status| status.disk_full)
+            .into_iter()
+            .filter(|node_id| *node_id != local_node.node_id)
+        {
             let text = format!("The disk of {node_id} is full. Free space there or enlarge the file system.");
             warnings.insert(Topic::DiskFull(node_id), text);
         }
-        if self.view.leadership.borrow().is_self {
-            self.lag_warnings(&mut warnings);
-        }
+        self.member_warnings(&mut warnings);
         self.clock_warnings(&mut warnings);
         warnings.extend(self.slow_network().map(|text| (Topic::SlowNetwork, text)));
         warnings

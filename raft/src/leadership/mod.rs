@@ -7,4 +7,5 @@ mod election_timer;
 pub(crate) mod monitor;
 pub(crate) mod node_status;
 pub(crate) mod read_index;
+mod resignation;
 pub(crate) mod transfer;

@@ -2,10 +2,13 @@
 //! leadership over.
 //!
 //! A leader that is sealed, or has a hanging or full disk, replicates its log and transfers
-//! leadership to a better voter.
+//! leadership to a better voter. One that commits nothing [resigns](super::resignation).
 
 use std::{
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     time::{Duration, Instant},
 };
 
@@ -16,7 +19,8 @@ use tokio::sync::watch;
 
 use super::{
     election_timer::ElectionTimer,
-    node_status::{NodeStatus, VoterDisk, disk_shortage},
+    node_status::{NodeStatus, RESIGNATION_ELECTION_PAUSE, VoterDisk, disk_shortage},
+    resignation::{Resignation, Step},
     transfer::LeadershipTransfers,
 };
 use crate::{
@@ -24,6 +28,7 @@ use crate::{
     clock::{ClusterClock, MajorityTime, wall_ms},
     cluster_view::ClusterView,
     consensus::{DiskShortage, LeaderInfo, Leadership},
+    health::probe::{Check, Fault},
     state::machine::{Fence, Raft, storage_failure},
     timeouts::HEARTBEAT_INTERVAL,
 };
@@ -69,6 +74,8 @@ pub(crate) struct LeadershipMonitor {
     pub contact: Arc<LeaderContact>,
     /// Requests transfers.
     pub transfers: Arc<LeadershipTransfers>,
+    /// Set while this leader sends no heartbeats and entries.
+    pub has_resigned: Arc<AtomicBool>,
     /// Receives the current leader.
     pub leadership: watch::Sender<Leadership>,
     /// Receives the writes that a full disk forbids.
@@ -97,6 +104,7 @@ impl LeadershipMonitor {
         let mut applied = self.view.raft.watch_apply_progress();
         let mut timer = ElectionTimer::new(self.view.timeouts, Instant::now());
         let mut vote = metrics.borrow_watched().vote;
+        let mut resignation = Resignation::default();
         let mut was_leader = false;
         let mut leads_since = Instant::now();
         let mut last_transfer: Option<Instant> = None;
@@ -121,6 +129,7 @@ impl LeadershipMonitor {
                 metrics::counter!("vault_raft_state_leader").increment(1);
             }
             was_leader = leads;
+            self.watch_progress(&mut resignation, leads);
             let former_vote = std::mem::replace(&mut vote, metrics.borrow_watched().vote);
             self.start_election_when_due(&mut timer, leads, vote != former_vote && !vote.committed).await;
             let status = self.view.local_status.current();
@@ -148,6 +157,49 @@ impl LeadershipMonitor {
         let Some(reason) = failure else { return };
         self.fence.set(&reason);
         self.application.fence(&reason);
+    }
+
+    /// Watches whether the log advances. A leader that commits nothing is unhealthy, and resigns.
+    fn watch_progress(&self, resignation: &mut Resignation, leads: bool) {
+        let (view, now) = (&self.view, Instant::now());
+        let status = &view.local_status;
+        if status.reversion.is_pending() {
+            let flushed = view.raft.watch_log_progress().get();
+            status.reversion.end_if_caught_up(flushed.and_then(|flushed| flushed.last_log_id));
+        }
+        view.progress_watch.update(view);
+        if !leads {
+            status.health.record(Check::Commit, None, now);
+            resignation.follow();
+            self.has_resigned.store(false, Ordering::Relaxed);
+            return;
+        }
+        let voters: Vec<u64> = view.raft.voter_ids().collect();
+        let has_space = |id: &&u64| !view.node_status(**id).disk_full;
+        // Full disks have an error of their own, reads go on, and another leader would not help.
+        let disks_are_full =
+            status.current().disk_full || voters.iter().filter(has_space).count() <= voters.len() / 2;
+        let stalled_for =
+            if disks_are_full { Duration::ZERO } else { view.progress_watch.leader_stalled_for() };
+        let limit = view.timeouts.stall();
+        let fault = (stalled_for >= limit).then_some(Fault::LeaderStalled);
+        status.health.record(Check::Commit, fault, now.checked_sub(stalled_for).unwrap_or(now));
+
+        let answers = |id: &&u64| !view.is_local(**id) && view.peers.heard_within(**id, MAX_VOTER_SILENCE);
+        let others_can_elect = voters.iter().filter(answers).filter(has_space).count() > voters.len() / 2;
+        let Some(step) = resignation.step(stalled_for, others_can_elect, limit, now) else { return };
+        self.has_resigned.store(step == Step::Resign, Ordering::Relaxed);
+        match step {
+            Step::Resign => {
+                status.pause_elections(RESIGNATION_ELECTION_PAUSE);
+                metrics::counter!("keystead_raft_resignations_total").increment(1);
+                tracing::warn!(
+                    stalled_s = stalled_for.as_secs(),
+                    "this leader commits nothing: it stops its heartbeats, so that the other voters elect a new one"
+                );
+            }
+            Step::Resume => tracing::warn!("no other leader was elected: this node sends heartbeats again"),
+        }
     }
 
     /// Publishes which writes the voters' disks forbid, and logs each change once.
@@ -334,7 +386,7 @@ impl LeadershipMonitor {
             true => view.raft.server_metrics().borrow_watched().state.is_follower(),
             false => timer.is_due(now, should_lead),
         };
-        if leads || !is_due {
+        if leads || !is_due || status.reversion.is_pending() {
             return;
         }
         timer.record_election(now);

@@ -12,13 +12,18 @@ use std::{
 use keystead_storage::{DiskWatch, SpaceLevel};
 use parking_lot::Mutex;
 
-use crate::{application::Application, consensus::DiskShortage, transport::frame};
+use crate::{
+    application::Application, consensus::DiskShortage, health::probe::NodeHealth,
+    log::reversion::LogReversion, timeouts::Timeouts, transport::frame,
+};
 
 /// Time for which a leader with an almost full disk still accepts writes.
 /// It transfers leadership meanwhile.
 pub(crate) const LOW_DISK_TRANSFER_TIME: Duration = Duration::from_secs(1);
 /// Time for which a leader that stepped down leaves elections to the other voters.
-const STEP_DOWN_ELECTION_PAUSE: Duration = Duration::from_secs(10);
+pub(crate) const STEP_DOWN_ELECTION_PAUSE: Duration = Duration::from_secs(10);
+/// Time for which a leader that resigned leaves elections to the other voters.
+pub(crate) const RESIGNATION_ELECTION_PAUSE: Duration = Duration::from_secs(30);
 /// Time for which a preferred leader that stepped down is not preferred.
 /// The operator probably works on that node.
 const STEP_DOWN_PREFERENCE_PAUSE: Duration = Duration::from_secs(600);
@@ -46,6 +51,10 @@ pub struct NodeStatus {
     pub configuration_bad: bool,
     /// The Raft log uses the engine `sled`.
     pub log_on_sled: bool,
+    /// The node is unsealed, but its reads, its forwarding or its commits keep failing.
+    pub cannot_serve: bool,
+    /// The node has lost entries that it had acknowledged. It does not vote until it has them again.
+    pub log_went_back: bool,
 }
 
 impl NodeStatus {
@@ -62,6 +71,8 @@ impl NodeStatus {
             | flag(self.seals_down, frame::FLAG_SEALS_DOWN)
             | flag(self.configuration_bad, frame::FLAG_CONFIGURATION_BAD)
             | flag(self.log_on_sled, frame::FLAG_LOG_ON_SLED)
+            | flag(self.cannot_serve, frame::FLAG_CANNOT_SERVE)
+            | flag(self.log_went_back, frame::FLAG_LOG_WENT_BACK)
     }
 
     /// Decodes the status from the flags of a frame.
@@ -78,6 +89,8 @@ impl NodeStatus {
             seals_down: set(frame::FLAG_SEALS_DOWN),
             configuration_bad: set(frame::FLAG_CONFIGURATION_BAD),
             log_on_sled: set(frame::FLAG_LOG_ON_SLED),
+            cannot_serve: set(frame::FLAG_CANNOT_SERVE),
+            log_went_back: set(frame::FLAG_LOG_WENT_BACK),
         }
     }
 
@@ -104,24 +117,40 @@ pub struct LocalStatus {
     leads: AtomicBool,
     preferred: bool,
     log_on_sled: bool,
-    stepped_down: Mutex<Option<Instant>>,
+    /// When this node gave up leadership, and for how long it leaves elections to the others.
+    stepped_down: Mutex<Option<(Instant, Duration)>>,
+    /// Whether this node can serve.
+    pub(crate) health: NodeHealth,
+    /// Whether the log of this node went back.
+    pub(crate) reversion: LogReversion,
 }
 
 impl LocalStatus {
     /// Creates the status of this node. `preferred` marks the configured preferred leader.
-    pub fn new(
+    pub(crate) fn new(
         application: Arc<dyn Application>,
         disk: Arc<DiskWatch>,
         preferred: bool,
         log_on_sled: bool,
+        timeouts: Timeouts,
+        reversion: LogReversion,
     ) -> Self {
         let (leads, stepped_down) = (AtomicBool::new(false), Mutex::default());
-        Self { application, disk, leads, preferred, log_on_sled, stepped_down }
+        Self {
+            application,
+            disk,
+            leads,
+            preferred,
+            log_on_sled,
+            stepped_down,
+            health: NodeHealth::new(timeouts),
+            reversion,
+        }
     }
 
-    /// Keeps this node out of elections for ten seconds, after it gave up leadership.
-    pub(crate) fn pause_elections(&self) {
-        *self.stepped_down.lock() = Some(Instant::now());
+    /// Keeps this node out of elections for the time `pause`, after it gave up leadership.
+    pub(crate) fn pause_elections(&self, pause: Duration) {
+        *self.stepped_down.lock() = Some((Instant::now(), pause));
     }
 
     /// Lets this node take part in elections again, because no other node took over leadership.
@@ -131,11 +160,11 @@ impl LocalStatus {
 
     /// Returns whether this node leaves elections to the others, because it stepped down recently.
     pub(crate) fn defers_elections(&self) -> bool {
-        self.stepped_down_within(STEP_DOWN_ELECTION_PAUSE)
+        self.stepped_down.lock().is_some_and(|(at, pause)| at.elapsed() < pause)
     }
 
     fn stepped_down_within(&self, time: Duration) -> bool {
-        self.stepped_down.lock().is_some_and(|at| at.elapsed() < time)
+        self.stepped_down.lock().is_some_and(|(at, _)| at.elapsed() < time)
     }
 
     /// Returns whether this node is sealed.
@@ -145,9 +174,9 @@ impl LocalStatus {
 
     /// Returns the current status of this node.
     pub fn current(&self) -> NodeStatus {
-        let disk = self.disk.status();
+        let (disk, sealed) = (self.disk.status(), self.is_sealed());
         NodeStatus {
-            sealed: self.is_sealed(),
+            sealed,
             leads: self.leads.load(Ordering::Relaxed),
             disk_low: disk.space.level >= SpaceLevel::Low,
             disk_full: disk.space.level == SpaceLevel::Full,
@@ -157,6 +186,8 @@ impl LocalStatus {
             seals_down: self.application.are_seals_down(),
             configuration_bad: self.application.is_configuration_bad(),
             log_on_sled: self.log_on_sled,
+            cannot_serve: !sealed && self.health.fault().is_some(),
+            log_went_back: self.reversion.is_pending(),
         }
     }
 
@@ -233,6 +264,8 @@ mod tests {
         seals_down: false,
         configuration_bad: false,
         log_on_sled: false,
+        cannot_serve: false,
+        log_went_back: false,
     };
     const LOW: NodeStatus = NodeStatus { disk_low: true, ..GOOD };
     const FULL: NodeStatus = NodeStatus { disk_full: true, ..LOW };
@@ -280,7 +313,7 @@ mod tests {
 
     #[test]
     fn status_round_trips_through_flags() {
-        for flags in 0..512 {
+        for flags in 0..4096 {
             assert_eq!(NodeStatus::from_flags(flags).to_flags(), flags);
         }
     }

@@ -8,10 +8,9 @@ use std::{
     time::Duration,
 };
 
-use super::node_status::NodeStatus;
+use super::node_status::{NodeStatus, STEP_DOWN_ELECTION_PAUSE};
 use crate::{
-    cluster_view::ClusterView,
-    membership::{directory_writer::DirectoryWriter, safe_to_stop},
+    cluster_view::ClusterView, health::safe_to_stop, membership::directory_writer::DirectoryWriter,
     types::TypeConfig,
 };
 
@@ -66,7 +65,8 @@ impl LeadershipTransfers {
 
     /// Returns the Raft id of the voter that can best take over leadership; `None` if none can.
     /// It is unsealed, was heard within one lease, has almost the whole log and is accepted by
-    /// `accepts`. The lowest [penalty](NodeStatus::leader_penalty) wins, then the preferred leader.
+    /// `accepts`. The lowest [penalty](NodeStatus::leader_penalty) wins, then one that can serve, then
+    /// the preferred leader.
     pub fn target(&self, accepts: impl Fn(NodeStatus) -> bool) -> Option<u64> {
         let view = &self.view;
         let (directory, progress) = (view.directory.current(), view.progress());
@@ -78,9 +78,11 @@ impl LeadershipTransfers {
         let accepted = candidates.filter_map(|id| {
             let peer =
                 view.peers.status(id).filter(|peer| peer.last_heard.elapsed() <= view.timeouts.lease())?;
-            (!peer.node_status.sealed && accepts(peer.node_status)).then_some((id, peer.node_status))
+            let status = peer.node_status;
+            (!status.sealed && !status.log_went_back && accepts(status)).then_some((id, status))
         });
-        let best = accepted.min_by_key(|(_, status)| (status.leader_penalty(), !status.preferred));
+        let best = accepted
+            .min_by_key(|(_, status)| (status.leader_penalty(), status.cannot_serve, !status.preferred));
         best.map(|(id, _)| id)
     }
 
@@ -128,7 +130,7 @@ impl LeadershipTransfers {
         }
         // A concurrent change of members could take the vote of the target.
         let _no_changes = self.directory.lock().await;
-        self.view.local_status.pause_elections();
+        self.view.local_status.pause_elections(STEP_DOWN_ELECTION_PAUSE);
         if self.transfer(STEP_DOWN_TIMEOUT).await {
             return Ok(());
         }

@@ -5,4 +5,5 @@
 
 pub(crate) mod entry;
 pub(crate) mod proposer;
+pub(crate) mod reversion;
 pub(crate) mod store;

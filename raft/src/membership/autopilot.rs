@@ -17,7 +17,12 @@ use super::{
     directory::{AutopilotConfig, Directory, MIN_QUORUM, MembershipError},
     directory_writer::DirectoryWriter,
 };
-use crate::{clock::wall_ms, cluster_view::ClusterView, leadership::transfer::LeadershipTransfers};
+use crate::{
+    clock::wall_ms,
+    cluster_view::ClusterView,
+    health::members::{Limits, MemberFacts, Problem, failure_tolerance},
+    leadership::transfer::LeadershipTransfers,
+};
 
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Time for which the preferred leader must be healthy before it gets the leadership.
@@ -44,9 +49,9 @@ pub struct ServerState {
     pub last_index: u64,
     /// Whether the last contact is more recent than `last_contact_threshold`.
     pub answers: bool,
-    /// Whether the member answers and has almost the whole log.
-    pub healthy: bool,
-    /// Wall clock of the last change of `healthy`, in milliseconds since the Unix epoch.
+    /// Why the member cannot serve; `None` if it is healthy.
+    pub problem: Option<Problem>,
+    /// Wall clock of the last change of its health, in milliseconds since the Unix epoch.
     pub stable_since_ms: u64,
     /// Whether the member is a voter.
     pub voter: bool,
@@ -56,12 +61,19 @@ pub struct ServerState {
     pub version: String,
 }
 
+impl ServerState {
+    /// Returns whether the member can serve.
+    pub fn is_healthy(&self) -> bool {
+        self.problem.is_none()
+    }
+}
+
 /// Health of all cluster members, as the leader measures it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AutopilotState {
     /// Whether all members are healthy.
     pub healthy: bool,
-    /// Number of healthy voters that may fail without loss of the quorum.
+    /// Number of voters that may fail while the cluster keeps serving.
     pub failure_tolerance: usize,
     /// Members by node id.
     pub servers: Vec<ServerState>,
@@ -69,11 +81,11 @@ pub struct AutopilotState {
 
 impl AutopilotState {
     fn of(servers: Vec<ServerState>) -> Self {
-        let voters = servers.iter().filter(|server| server.voter).count();
-        let healthy = servers.iter().filter(|server| server.voter && server.healthy).count();
+        let voters: Vec<_> =
+            servers.iter().filter(|server| server.voter).map(|server| server.problem).collect();
         Self {
-            healthy: servers.iter().all(|server| server.healthy),
-            failure_tolerance: healthy.saturating_sub(voters / 2 + 1),
+            healthy: servers.iter().all(ServerState::is_healthy),
+            failure_tolerance: failure_tolerance(&voters),
             servers,
         }
     }
@@ -115,10 +127,13 @@ impl HealthHistory {
         let Some(current) = current.as_mut() else { return };
         current.health.retain(|id, _| servers.iter().any(|server| server.raft_id == *id));
         for server in servers {
-            let now =
-                Health { healthy: server.healthy, since: Instant::now(), since_ms: server.stable_since_ms };
+            let now = Health {
+                healthy: server.is_healthy(),
+                since: Instant::now(),
+                since_ms: server.stable_since_ms,
+            };
             let known = current.health.entry(server.raft_id).or_insert(now);
-            if known.healthy != server.healthy {
+            if known.healthy != server.is_healthy() {
                 *known = now;
             }
         }
@@ -179,18 +194,14 @@ impl Autopilot {
     pub fn state(&self) -> AutopilotState {
         let view = &self.view;
         let (directory, progress, leader) = (view.directory.current(), view.progress(), view.leader());
-        let config = &directory.autopilot;
+        let limits = Limits::of_autopilot(view);
         let voters: Vec<u64> = view.raft.voter_ids().collect();
         let servers = directory.members.iter().map(|member| {
             let id = member.raft_id;
-            let last_contact = view.time_since_contact(id);
+            let facts = MemberFacts::of(view, id);
             let last = progress.last_log_id(id);
-            let is_near = last.is_some_and(|last| {
-                progress.last_index().saturating_sub(last.index) <= config.max_trailing_logs
-            });
-            let answers = last_contact <= Duration::from_millis(config.last_contact_threshold_ms);
-            let healthy = is_near && answers;
-            let before = self.history.health(id).filter(|before| before.healthy == healthy);
+            let problem = facts.problem(limits);
+            let before = self.history.health(id).filter(|before| before.healthy == problem.is_none());
             let version = match view.is_local(id) {
                 true => Some(view.local_node.version.clone()),
                 false => view.peers.status(id).map(|peer| peer.version),
@@ -199,11 +210,11 @@ impl Autopilot {
                 raft_id: id,
                 node_id: member.node_id.clone(),
                 address: member.cluster_addr.clone(),
-                last_contact,
+                last_contact: facts.silent,
                 last_term: last.map_or(0, |last| last.term),
                 last_index: last.map_or(0, |last| last.index),
-                answers,
-                healthy,
+                answers: facts.silent <= limits.silent,
+                problem,
                 stable_since_ms: before.map_or_else(wall_ms, |before| before.since_ms),
                 voter: voters.contains(&id),
                 leader: leader == Some(id),
@@ -333,7 +344,7 @@ fn publish_metrics(state: &AutopilotState) {
         metrics::gauge!(format!("{prefix}_autopilot_failure_tolerance")).set(state.failure_tolerance as f64);
         for server in &state.servers {
             let name = format!("{prefix}_autopilot_node_healthy");
-            metrics::gauge!(name, "node_id" => server.node_id.clone()).set(gauge(server.healthy));
+            metrics::gauge!(name, "node_id" => server.node_id.clone()).set(gauge(server.is_healthy()));
         }
     }
 }
@@ -351,7 +362,7 @@ mod tests {
             last_term: 1,
             last_index: 1,
             answers: silent_s < 10,
-            healthy: silent_s < 10,
+            problem: (silent_s >= 10).then_some(Problem::Silent(Duration::from_secs(silent_s))),
             stable_since_ms: 0,
             voter,
             leader: id == 1,

@@ -14,7 +14,10 @@ use super::{
     directory::{Directory, DirectoryMember, MembershipError, REPLACEABLE_AFTER},
     directory_writer::DirectoryWriter,
 };
-use crate::cluster_view::ClusterView;
+use crate::{
+    cluster_view::ClusterView,
+    health::members::{Limits, MemberFacts, Problem},
+};
 
 /// Time since the last contact within which a voter counts as reachable.
 /// It is at least two heartbeats.
@@ -219,8 +222,13 @@ impl Members {
         member: &DirectoryMember,
     ) -> Result<(), MembershipError> {
         let voters: Vec<u64> = self.view.raft.voter_ids().collect();
-        let is_reachable =
-            |id: &&u64| self.view.is_local(**id) || self.view.peers.heard_within(**id, REACHABLE);
+        let limits = Limits::of_autopilot(&self.view);
+        // The change is a log entry, so a voter that only answers heartbeats does not help.
+        let is_reachable = |id: &&u64| {
+            let problem = MemberFacts::of(&self.view, **id).problem(limits);
+            (self.view.is_local(**id) || self.view.peers.heard_within(**id, REACHABLE))
+                && !matches!(problem, Some(Problem::Stuck(_) | Problem::LogWentBack))
+        };
         // Raft's membership follows the directory a moment later: a member without a vote there
         // does not count.
         let remains =

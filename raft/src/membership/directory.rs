@@ -5,7 +5,11 @@
 //! it. A MAC under `K_directory` shows unsealed nodes that it was edited on disk. Raft's own
 //! membership follows the directory (see [`super::reconciler`]).
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use bytes::Bytes;
 use keystead_storage::RecordKey;
@@ -410,17 +414,31 @@ impl Directory {
 
 /// The newest member directory of the cluster, decoded and shared by all tasks of a node.
 #[derive(Default)]
-pub(crate) struct DirectoryCache(RwLock<Arc<Directory>>);
+pub(crate) struct DirectoryCache {
+    current: RwLock<Arc<Directory>>,
+    /// When this process first saw each member, by Raft id.
+    known_since: RwLock<BTreeMap<u64, Instant>>,
+}
 
 impl DirectoryCache {
     /// Returns the newest member directory.
     pub(crate) fn current(&self) -> Arc<Directory> {
-        self.0.read().clone()
+        self.current.read().clone()
+    }
+
+    /// Returns when this process first saw a member in the directory.
+    pub(crate) fn known_since(&self, raft_id: u64) -> Option<Instant> {
+        self.known_since.read().get(&raft_id).copied()
     }
 
     /// Replaces the member directory, without checking that the new one is newer.
     pub(crate) fn set(&self, directory: Directory) {
-        *self.0.write() = Arc::new(directory);
+        let mut known_since = self.known_since.write();
+        known_since.retain(|id, _| directory.member(*id).is_some());
+        for member in &directory.members {
+            known_since.entry(member.raft_id).or_insert_with(Instant::now);
+        }
+        *self.current.write() = Arc::new(directory);
     }
 }
 

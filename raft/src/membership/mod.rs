@@ -1,9 +1,9 @@
 //! Members of the cluster.
 //!
 //! Read [`directory`] first: the replicated list of members. [`changes`] edits it through the
-//! [`directory_writer`], and the [`reconciler`] adapts Raft's membership to it. [`autopilot`],
-//! [`safe_to_stop`] and [`warnings`] judge the health of the members. [`identity`] is the file in
-//! which a node keeps its own membership.
+//! [`directory_writer`], and the [`reconciler`] adapts Raft's membership to it. [`autopilot`]
+//! acts on the health of the members. [`identity`] is the file in which a node keeps its own
+//! membership.
 
 pub(crate) mod autopilot;
 pub(crate) mod changes;
@@ -11,5 +11,3 @@ pub(crate) mod directory;
 pub(crate) mod directory_writer;
 pub(crate) mod identity;
 pub(crate) mod reconciler;
-pub(crate) mod safe_to_stop;
-pub(crate) mod warnings;

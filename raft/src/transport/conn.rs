@@ -41,7 +41,7 @@ pub enum Method {
     PreVote = 2,
     /// TimeoutNow (Raft dissertation, section 3.10).
     TransferLeader = 3,
-    /// AppendEntries without entries.
+    /// AppendEntries without entries, and the leader's last index.
     Heartbeat = 4,
     /// Starts a snapshot.
     SnapshotBegin = 5,
@@ -57,8 +57,8 @@ pub enum Method {
     ReadIndex = 10,
     /// Requests free disk space, flushed index and wall clock.
     Ping = 11,
-    /// Requests cluster time from the leader.
-    Time = 12,
+    /// Tests whether the leader could run a forwarded request. The answer repeats the body.
+    Probe = 12,
     /// Sends the next root key to an unsealed member.
     RootKey = 13,
     /// Sends the root key to a sealed member.
@@ -88,7 +88,7 @@ impl Method {
             9 => Self::Forward,
             10 => Self::ReadIndex,
             11 => Self::Ping,
-            12 => Self::Time,
+            12 => Self::Probe,
             13 => Self::RootKey,
             14 => Self::Unseal,
             15 => Self::Digest,
@@ -105,7 +105,7 @@ impl Method {
             self,
             Self::Forward
                 | Self::ReadIndex
-                | Self::Time
+                | Self::Probe
                 | Self::RootKey
                 | Self::Certify
                 | Self::CheckRestartReadiness

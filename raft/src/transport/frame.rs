@@ -41,6 +41,10 @@ pub(crate) const FLAG_SEALS_DOWN: u16 = 128;
 pub(crate) const FLAG_CONFIGURATION_BAD: u16 = 256;
 /// Flag in each frame: the sender stores its Raft log in the database sled.
 pub(crate) const FLAG_LOG_ON_SLED: u16 = 512;
+/// Flag in each frame: the sender is unsealed, but cannot serve requests.
+pub(crate) const FLAG_CANNOT_SERVE: u16 = 1024;
+/// Flag in each frame: the sender's log went back, and it does not vote yet.
+pub(crate) const FLAG_LOG_WENT_BACK: u16 = 2048;
 
 /// Type of a frame on the cluster port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

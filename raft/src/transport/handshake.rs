@@ -14,7 +14,7 @@ pub enum Channel {
     Snapshot,
     /// Forwarded requests. Both nodes must hold the root key.
     Requests,
-    /// ReadIndex requests and cluster time. Both nodes must hold the root key.
+    /// ReadIndex requests. Both nodes must hold the root key.
     ReadIndex,
 }
 

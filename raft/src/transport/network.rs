@@ -4,8 +4,8 @@ use std::{
     future::Future,
     io,
     sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
+        Arc, OnceLock,
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
 };
@@ -14,15 +14,16 @@ use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, stream};
 use keystead_storage::{CHUNK_BYTES, SnapshotFile, StorageError};
 use openraft::{
-    OptionalSend,
+    OptionalSend, RaftMetrics,
+    async_runtime::watch::WatchReceiver as _,
     base::{BoxFuture, BoxStream},
     errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable},
     network::{RPCOption, RaftNetworkFactory, RaftNetworkV2},
     raft::{
-        AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult,
+        AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError, StreamAppendResult,
         TransferLeaderRequest, VoteRequest, VoteResponse,
     },
-    type_config::alias::{SnapshotOf, VoteOf},
+    type_config::alias::{SnapshotOf, VoteOf, WatchReceiverOf},
 };
 use tokio::{
     sync::mpsc,
@@ -60,6 +61,31 @@ pub(crate) struct NetworkFactory {
     pub timeouts: Timeouts,
     /// Records the announced commit index.
     pub announced: Arc<AnnouncedCommit>,
+    /// Set while this leader sends no heartbeats and entries, so that the others elect a new one.
+    pub has_resigned: Arc<AtomicBool>,
+    /// openraft's metrics. They are set when openraft has started, which needs the network.
+    pub metrics: Arc<OnceLock<WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>>>,
+}
+
+impl NetworkFactory {
+    /// Encodes an append or a heartbeat, unless this leader has resigned.
+    fn encode(&self, request: &AppendEntriesRequest<TypeConfig>) -> Result<Bytes, RpcError> {
+        match self.has_resigned.load(Ordering::Relaxed) {
+            true => Err(unreachable("this leader has resigned")),
+            false => Ok(self.announced.encode(request)),
+        }
+    }
+
+    /// Returns the index of this node's last entry.
+    fn last_index(&self) -> u64 {
+        self.metrics.get().and_then(|metrics| metrics.borrow_watched().last_log_index).unwrap_or(0)
+    }
+
+    /// Returns the index of the last entry that a follower has acknowledged.
+    fn acknowledged_index(&self, follower: u64) -> Option<u64> {
+        let metrics = self.metrics.get()?.borrow_watched();
+        metrics.replication.as_ref()?.get(&follower)?.map(|id| id.index)
+    }
 }
 
 /// Highest commit index that this node has announced to its followers while it was the leader.
@@ -120,8 +146,18 @@ impl Network {
     }
 
     async fn heartbeat(&self, request: AppendEntriesRequest<TypeConfig>) -> AppendAnswer {
-        let answer = self.control(Method::Heartbeat, self.node.announced.encode(&request)).await?;
-        wire::decode_append_result(answer).map_err(network)
+        let body = wire::encode_heartbeat(&self.node.encode(&request)?, self.node.last_index());
+        let answer =
+            wire::decode_append_result(self.control(Method::Heartbeat, body).await?).map_err(network)?;
+        if let Err(StreamAppendError::Conflict(lost)) = &answer {
+            let node = self.node.pool.node_id_of(self.target);
+            tracing::warn!(
+                node,
+                index = lost.index,
+                "the log of a member went back: it gets the entries again"
+            );
+        }
+        Ok(answer)
     }
 
     /// Sends the requests of `input` without waiting for each answer, and returns the answers.
@@ -150,12 +186,16 @@ impl Network {
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
     {
         let node = self.node.clone();
+        if node.has_resigned.load(Ordering::Relaxed) {
+            return Err(unreachable("this leader has resigned"));
+        }
         let conn = node.pool.get(self.target, Channel::Bulk).await.map_err(unreachable)?;
         let (stream, answers) = conn.open_stream().ok_or_else(|| unreachable("connection closed"))?;
         let (count_sent, sent) = mpsc::unbounded_channel();
         let sender = tokio::spawn(async move {
             while let Some(request) = input.next().await {
-                if count_sent.send(()).is_err() || !stream.send(node.announced.encode(&request)).await {
+                let Ok(request) = node.encode(&request) else { return };
+                if count_sent.send(()).is_err() || !stream.send(request).await {
                     return;
                 }
             }
@@ -171,7 +211,16 @@ impl Network {
         loop {
             if let Ok(answer) = timeout(timeouts.answer(), answers.recv()).await {
                 let answer = answer.ok_or_else(|| unreachable("connection lost"))?;
-                return wire::decode_append_result(answer).map_err(network);
+                return match wire::decode_append_result(answer).map_err(network)? {
+                    // Only a heartbeat tells the member that its log went back. openraft must not send
+                    // the entries again before that.
+                    Err(StreamAppendError::Conflict(id))
+                        if Some(id.index) <= self.node.acknowledged_index(self.target) =>
+                    {
+                        Err(unreachable("the log of the member went back"))
+                    }
+                    answer => Ok(answer),
+                };
             }
             if pool.close_if_silent(self.target, Channel::Bulk) || started.elapsed() >= timeouts.stall() * 2 {
                 return Err(unreachable("no answer to an append in time"));

@@ -137,7 +137,8 @@ impl Peers {
     pub(crate) fn record_disk(&self, raft_id: u64, free_bytes: u64, flushed_index: u64) {
         self.update(raft_id, |peer| {
             peer.free_bytes = Some(free_bytes);
-            peer.flushed_index = peer.flushed_index.max(flushed_index);
+            // It falls if the peer returns to an older disk image.
+            peer.flushed_index = flushed_index;
         });
     }
 

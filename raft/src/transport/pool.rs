@@ -306,7 +306,8 @@ impl Pool {
         }
     }
 
-    fn node_id_of(&self, peer: u64) -> String {
+    /// Returns the name of a peer, for messages.
+    pub(super) fn node_id_of(&self, peer: u64) -> String {
         self.directory.current().node_id_of(peer)
     }
 

@@ -23,7 +23,7 @@ use keystead_tls::{ClusterTls, PeerIdentity, connected_peer};
 use openraft::{
     EntryPayload,
     async_runtime::watch::WatchReceiver as _,
-    raft::{AppendEntriesRequest, VoteRequest, VoteResponse},
+    raft::{AppendEntriesRequest, StreamAppendError, VoteRequest, VoteResponse},
 };
 use tokio::{
     io::{AsyncRead, AsyncWriteExt as _},
@@ -42,9 +42,10 @@ use super::{
 };
 use crate::{
     application::{Application, Peer},
-    clock::{ClusterClock, wall_ms},
+    clock::wall_ms,
     cluster_view::ClusterView,
     codec,
+    health::probe::Fault,
     keys::{
         root_key_proof::{self, End, KeyHashes},
         root_key_transport::OfferedKeys,
@@ -87,8 +88,6 @@ pub(crate) struct Server {
     pub application: Arc<dyn Application>,
     /// Answers ReadIndex requests.
     pub read_index: ReadIndex,
-    /// Cluster time.
-    pub clock: Arc<ClusterClock>,
     /// Records messages of the leader.
     pub contact: Arc<LeaderContact>,
     /// Runtime for forwarded requests.
@@ -444,9 +443,12 @@ impl Server {
                 let numbers = [self.view.local_status.free_bytes(), flushed, wall_ms()];
                 Ok(numbers.map(u64::to_be_bytes).concat().into())
             }
-            Method::Time => {
+            Method::Probe => {
                 self.require_leader()?;
-                Ok(Bytes::copy_from_slice(&self.clock.now_ms().to_be_bytes()))
+                match self.view.local_status.health.fault() {
+                    Some(Fault::LeaderStalled) => Err("this leader commits nothing".into()),
+                    _ => Ok(body),
+                }
             }
             Method::Vote => self.vote(body, false).await,
             Method::PreVote => self.vote(body, true).await,
@@ -509,8 +511,9 @@ impl Server {
 
     async fn transfer_leader(&self, body: Bytes) -> Result<Bytes, String> {
         let request = wire::decode_transfer(body).map_err(|e| e.to_string())?;
-        if self.view.is_local(*request.to_node_id()) && self.view.local_status.is_sealed() {
-            return Err("this node is sealed and cannot lead".into());
+        let status = self.view.local_status.current();
+        if self.view.is_local(*request.to_node_id()) && (status.sealed || status.log_went_back) {
+            return Err("this node is sealed or has lost log entries, and cannot lead".into());
         }
         match self.view.raft.handle_transfer_leader(request).await {
             Ok(Ok(())) => Ok(Bytes::new()),
@@ -520,14 +523,23 @@ impl Server {
     }
 
     async fn heartbeat(&self, caller: &Caller, body: Bytes) -> Result<Bytes, String> {
-        let request = wire::decode_append(body).map_err(|e| e.to_string())?;
+        let (request, last_index) = wire::decode_heartbeat(body).map_err(|e| e.to_string())?;
         self.check_append(&request)?;
+        let leaders_last_entry = (request.vote.leader_id.term, last_index);
         let input = futures_util::stream::iter([request]);
         let mut answers = std::pin::pin!(self.view.raft.stream_append(input));
         match answers.next().await {
             Some(Ok(answer)) => {
-                if answer.is_ok() {
-                    self.contact.record(caller.hello.raft_id);
+                match answer {
+                    Ok(_) => self.contact.record(caller.hello.raft_id),
+                    // A heartbeat names an entry that this node has acknowledged.
+                    Err(StreamAppendError::Conflict(_)) => {
+                        let status = self.view.local_status.clone();
+                        let stored =
+                            tokio::task::spawn_blocking(move || status.reversion.require(leaders_last_entry));
+                        stored.await.map_err(|e| e.to_string())?.map_err(|e| e.to_string())?;
+                    }
+                    Err(StreamAppendError::HigherVote(_)) => {}
                 }
                 Ok(wire::encode_append_result(&answer))
             }

@@ -87,6 +87,18 @@ pub(crate) fn decode_append(bytes: Bytes) -> Result<AppendEntriesRequest<TypeCon
     Ok(AppendEntriesRequest { vote, prev_log_id, entries, leader_commit })
 }
 
+/// Encodes a heartbeat from an encoded AppendEntries request and the leader's last index.
+pub(crate) fn encode_heartbeat(append: &[u8], last_index: u64) -> Bytes {
+    [&last_index.to_be_bytes(), append].concat().into()
+}
+
+/// Decodes a heartbeat: an AppendEntries request and the leader's last index.
+pub(crate) fn decode_heartbeat(bytes: Bytes) -> Result<(AppendEntriesRequest<TypeConfig>, u64), DecodeError> {
+    let mut reader = Reader::new(bytes);
+    let last_index = reader.term_or_index()?;
+    Ok((decode_append(reader.bytes(reader.remaining())?)?, last_index))
+}
+
 /// Encodes the answer to an AppendEntries request.
 pub(crate) fn encode_append_result(result: &StreamAppendResult<TypeConfig>) -> Bytes {
     let mut out = BytesMut::new();

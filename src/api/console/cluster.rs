@@ -28,13 +28,16 @@ const NODES_WAIT: Duration = Duration::from_secs(5);
 const PART_WAIT: Duration = Duration::from_secs(2);
 
 /// The problems in `sys/ha/nodes`, with their remedies.
-const PROBLEMS: [(&str, &str); 6] = [
+const PROBLEMS: [(&str, &str); 9] = [
     ("disk_full", "has a full disk and stores no writes. Free some space; the node then catches up."),
     ("disk_low", "has little free disk space. Free some space, or enlarge the disk."),
     ("disk_slow", "has a disk that answers slowly. Check the disk and what else uses it."),
     ("certificate_bad", "has a TLS certificate that has expired or cannot be loaded. Replace the files."),
     ("seals_down", "reaches none of its seals, so a restart would leave it sealed. Check the HSM or KMS."),
     ("configuration_bad", "would not start with its present configuration. Its log has the reason."),
+    ("lagging", "lacks log entries of the leader. If it does not catch up, check its disk and the network."),
+    ("log_went_back", "has returned to an older disk image. It votes again when it has caught up."),
+    ("cannot_serve", "cannot serve requests. Its own console and its log name the cause."),
 ];
 
 #[derive(Template)]
@@ -164,7 +167,9 @@ async fn if_available<T>(has_leader: bool, request: impl Future<Output = Result<
 
 /// Whether this node has had no leader for longer than an election takes. It does not wait for one.
 pub(super) async fn is_leaderless(request: &PageRequest) -> Result<bool, ApiError> {
-    Ok(request.call_public(Read, "sys/health", json!({})).await?["ha_connection_healthy"] == false)
+    let health = request.call_public(Read, "sys/health", json!({})).await?;
+    Ok(health["ha_connection_healthy"] == false
+        && request.call_public(Read, "sys/leader", json!({})).await?.text("leader_address").is_empty())
 }
 
 /// Returns the answer of `sys/ha/nodes`. It is empty if this node finds no leader.

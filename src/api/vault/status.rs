@@ -32,7 +32,7 @@ fn of_answer(answer: &ResponseBody) -> StatusCode {
                 HealthState::Uninitialized => 501,
                 HealthState::Sealed => 503,
                 HealthState::Failed => 500,
-                HealthState::Leaderless => 474,
+                HealthState::Unhealthy => 474,
                 HealthState::Removed => 530,
             });
             StatusCode::from_u16(code).unwrap_or(StatusCode::BAD_REQUEST)

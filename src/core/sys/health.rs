@@ -44,7 +44,7 @@ struct HealthFields {
     sealedcode: Option<Value>,
     /// Status of a node that is not initialized. The default is 501.
     uninitcode: Option<Value>,
-    /// Status of a standby that has lost its leader. The default is 474.
+    /// Status of an unsealed node that cannot serve. The default is 474.
     haunhealthycode: Option<Value>,
     /// Status of a node that was removed from the cluster. The default is 530.
     removedcode: Option<Value>,
@@ -117,7 +117,7 @@ async fn health(call: NodeCall<'_>, query: HealthFields) -> HandlerResult {
         (query.uninitcode, Some(HealthState::Uninitialized)),
         (query.drsecondarycode, None),
         (query.performancestandbycode, None),
-        (query.haunhealthycode, Some(HealthState::Leaderless)),
+        (query.haunhealthycode, Some(HealthState::Unhealthy)),
         (query.removedcode, Some(HealthState::Removed)),
     ] {
         let code = health_code(sent)?;
@@ -146,7 +146,7 @@ async fn health(call: NodeCall<'_>, query: HealthFields) -> HandlerResult {
         clock_skew_ms: 0,
         replication_primary_canary_age_ms: 0,
         removed_from_cluster: facts.removed,
-        ha_connection_healthy: (!closed && facts.standby).then_some(!facts.leaderless),
+        ha_connection_healthy: (!closed && facts.standby).then_some(!facts.cannot_serve),
         failure: facts.failure.as_deref(),
         warnings: &call.core.warnings(&facts, call.request),
     });
@@ -168,7 +168,7 @@ async fn liveness(call: NodeCall<'_>, query: HealthFields) -> HandlerResult {
 /// `/ready` and `/readyz`: 200 if this node serves or forwards requests for secrets.
 async fn readiness(call: NodeCall<'_>, _: NoFields) -> HandlerResult {
     let facts = call.core.node.health();
-    let ready = facts.initialized && !facts.sealed && facts.leader_known;
+    let ready = facts.initialized && !facts.sealed && facts.leader_known && !facts.cannot_serve;
     let body = go_json::to_string(&serde_json::json!({
         "initialized": facts.initialized,
         "leader_known": facts.leader_known,

@@ -80,11 +80,11 @@ async fn health_of_a_node_without_a_leader_is_not_standby() {
     });
     for query in ["{}", r#"{"standbyok":"true"}"#] {
         let found = health(standby.call(Operation::Read, "sys/health", query).await);
-        assert_eq!(found, (HealthState::Leaderless, None));
+        assert_eq!(found, (HealthState::Unhealthy, None));
     }
     let query = r#"{"haunhealthycode":"299","removedcode":"298"}"#;
     let found = health(standby.call(Operation::Read, "sys/health", query).await);
-    assert_eq!(found, (HealthState::Leaderless, Some(299)));
+    assert_eq!(found, (HealthState::Unhealthy, Some(299)));
 }
 
 #[tokio::test]

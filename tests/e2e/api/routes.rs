@@ -193,7 +193,8 @@ async fn a_standby_redirects_when_forwarding_is_off() {
         if visit.route.runs_on() == RunsOn::Leader {
             assert_eq!(answer.status, 307, "{}: {}", visit.name(), answer.text());
             let location = format!("{}/v1/{}", cluster.at(leader).url(), visit.path);
-            let named = if visit.route.path == "sys/ha/safe-to-stop" { "?node=" } else { "" };
+            let names_the_node = matches!(visit.route.path, "sys/ha/safe-to-stop" | "sys/ha/nodes");
+            let named = if names_the_node { "?node=" } else { "" };
             let sent_to = answer.header("location").unwrap_or_default();
             assert!(sent_to.starts_with(&format!("{location}{named}")), "{sent_to}");
             assert!(!named.is_empty() || sent_to == location, "{sent_to}");

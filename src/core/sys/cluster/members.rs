@@ -73,9 +73,9 @@ struct VerifyFields {
 
 #[derive(Default, Deserialize, JsonSchema)]
 #[serde(default)]
-struct SafeToStopFields {
+pub(super) struct NodeFields {
     /// Node id of the member. The default is the node that receives the request.
-    node: String,
+    pub node: String,
 }
 
 async fn challenge(call: NodeCall<'_>, _: AnyFields) -> HandlerResult {
@@ -194,7 +194,7 @@ async fn verify_members(call: NodeCall<'_>, fields: VerifyFields) -> HandlerResu
 }
 
 /// Tells whether a member may be stopped, from a fresh response of each member.
-async fn safe_to_stop(call: NodeCall<'_>, fields: SafeToStopFields) -> HandlerResult {
+async fn safe_to_stop(call: NodeCall<'_>, fields: NodeFields) -> HandlerResult {
     let safety = call.core.node.safe_to_stop(&fields.node).await?;
     let safety = safety.ok_or_else(|| {
         ApiError::invalid("no member has this node id; sys/storage/raft/configuration lists them")
@@ -210,14 +210,14 @@ async fn safe_to_stop(call: NodeCall<'_>, fields: SafeToStopFields) -> HandlerRe
 }
 
 impl Core {
-    /// Adds the name of this node to a `sys/ha/safe-to-stop` request without one.
+    /// Adds the name of this node to a request for `sys/ha/safe-to-stop` or `sys/ha/nodes` without one.
     ///
     /// The leader could not know which node received the request.
     pub(in crate::core) fn add_node_name(&self, request: &mut Request, route: &Route) {
-        if route.path != SAFE_TO_STOP_PATH {
+        if ![SAFE_TO_STOP_PATH, super::nodes::NODES_PATH].contains(&route.path) {
             return;
         }
-        let named = request.fields().is_ok_and(|sent: SafeToStopFields| !sent.node.is_empty());
+        let named = request.fields().is_ok_and(|sent: NodeFields| !sent.node.is_empty());
         if !named {
             let node_id = self.node.node_id();
             let joint = if request.uri.contains('?') { '&' } else { '?' };
@@ -327,7 +327,7 @@ fn server_data(server: &ServerState) -> Value {
     };
     json!({
         "address": server.address,
-        "healthy": server.healthy,
+        "healthy": server.is_healthy(),
         "id": server.node_id,
         "last_contact": go_duration_exact(server.last_contact),
         "last_index": server.last_index,

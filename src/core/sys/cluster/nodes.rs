@@ -1,36 +1,38 @@
-//! `sys/ha/nodes` and `sys/unseal-status`: the state of all members, as this node finds it now.
+//! `sys/ha/nodes` and `sys/unseal-status`: the present state of all members.
 //!
-//! The node asks each member directly, so that it also knows them while it is sealed.
+//! The leader answers the first, because it knows which members make progress. For the second, a node
+//! asks each member directly, so that it also knows them while it is sealed.
 
 use std::sync::LazyLock;
 
-use keystead_raft::wall_ms;
+use keystead_raft::{Problem, failure_tolerance, wall_ms};
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+use super::members::{NodeFields, round_trip_text};
 use crate::{
     core::{
         membership::MemberState,
-        pipeline::{Access, NodeCall, Route, local, on_node, route},
+        pipeline::{Access, NodeCall, Route, effect, local, route},
     },
     logical::{
         ApiError, HandlerResult,
         Operation::{Read, Update},
-        ResponseBody,
-        fields::NoFields,
-        go_json, json,
+        ResponseBody, go_json, json,
     },
     secret::{SecretString, random_array},
 };
 
+/// The endpoint with the health of all members.
+pub(super) const NODES_PATH: &str = "sys/ha/nodes";
 /// Lifetime of a key holder's ticket.
 const TICKET_MS: u64 = 3_600_000;
 
 /// The endpoints that show the state of all members.
 pub(in crate::core) fn routes() -> Vec<Route> {
     vec![
-        route("sys/ha/nodes", &[Read], Access::Token, on_node(nodes)),
+        route(NODES_PATH, &[Read], Access::Token, effect(nodes)),
         route("sys/unseal-status", &[Update], Access::Public, local(unseal_status)),
     ]
 }
@@ -44,7 +46,7 @@ struct KeyHolderFields {
     ticket: SecretString,
 }
 
-async fn nodes(call: NodeCall<'_>, _: NoFields) -> HandlerResult {
+async fn nodes(call: NodeCall<'_>, asked: NodeFields) -> HandlerResult {
     let members = call.core.node.member_states().await?;
     let detailed = |member: &MemberState| {
         let status = member.status.unwrap_or_default();
@@ -55,16 +57,29 @@ async fn nodes(call: NodeCall<'_>, _: NoFields) -> HandlerResult {
             ("certificate_bad", status.certificate_bad),
             ("seals_down", status.seals_down),
             ("configuration_bad", status.configuration_bad),
+            (
+                "lagging",
+                matches!(
+                    member.problem,
+                    Some(Problem::Stuck(_) | Problem::Behind(_) | Problem::NeedsSnapshot)
+                ),
+            ),
+            ("log_went_back", status.log_went_back),
+            ("cannot_serve", status.cannot_serve),
         ];
         let mut fields = member_summary(member);
         fields["problems"] = problems.iter().filter(|(_, found)| *found).map(|(name, _)| *name).collect();
+        fields["healthy"] = member.problem.is_none().into();
+        fields["is_self"] = (member.node_id == asked.node).into();
+        fields["round_trip"] = member.round_trip.map(round_trip_text).into();
         fields["leader"] = status.leads.into();
         fields["voter"] = member.voter.into();
         fields["version"] = member.version.as_str().into();
         fields
     };
+    let voters: Vec<_> = members.iter().filter(|member| member.voter).map(|member| member.problem).collect();
     Ok(ResponseBody::data(json::object([
-        ("failure_tolerance", failure_tolerance(&members).into()),
+        ("failure_tolerance", failure_tolerance(&voters).into()),
         ("nodes", members.iter().map(detailed).collect()),
     ])))
 }
@@ -76,17 +91,6 @@ fn member_summary(member: &MemberState) -> Value {
         Some(_) => "unsealed",
     };
     json!({ "node_id": member.node_id, "api_address": member.api_address, "is_self": member.is_self, "state": state })
-}
-
-/// Returns how many voters may fail while the cluster keeps serving.
-///
-/// A sealed voter counts for the quorum, but cannot lead. One with a full disk stores no entries.
-fn failure_tolerance(members: &[MemberState]) -> usize {
-    let voters = || members.iter().filter(|member| member.voter);
-    let working = || voters().filter_map(|member| member.status).filter(|status| !status.disk_full);
-    let quorum = voters().count() / 2 + 1;
-    let unsealed = working().filter(|status| !status.sealed).count();
-    working().count().saturating_sub(quorum).min(unsealed.saturating_sub(1))
 }
 
 /// Shows a key holder which members are sealed. Other clients without a token do not learn the members.
@@ -122,32 +126,7 @@ fn is_valid(sent: &SecretString, now_ms: u64) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use keystead_raft::NodeStatus;
-
     use super::*;
-
-    /// Each letter is a member: unsealed, sealed, down, with a full disk, or a non-voter.
-    fn tolerance(members: &str) -> usize {
-        let member = |letter: char| {
-            let status =
-                NodeStatus { sealed: letter == 's', disk_full: letter == 'f', ..NodeStatus::default() };
-            MemberState {
-                voter: letter != 'n',
-                status: (letter != 'd').then_some(status),
-                ..MemberState::default()
-            }
-        };
-        failure_tolerance(&members.chars().map(member).collect::<Vec<_>>())
-    }
-
-    #[test]
-    fn tolerance_needs_a_quorum_and_an_unsealed_voter() {
-        for (members, expected) in
-            [("uuu", 1), ("uus", 1), ("uss", 0), ("uud", 0), ("uuf", 0), ("uuuuu", 2), ("unn", 0)]
-        {
-            assert_eq!(tolerance(members), expected, "{members}");
-        }
-    }
 
     #[test]
     fn a_ticket_expires_and_cannot_be_extended() {
