@@ -17,6 +17,7 @@ use crate::{
         record::{Record, record},
     },
     secret::SecretBytes,
+    state::Transaction,
 };
 
 /// Time for which a leader that lost its quorum looks for the outcome of a write.
@@ -48,8 +49,11 @@ impl Core {
         let (_, replica) = self.open()?;
         request.base_index = replica.state().applied().log_id.map_or(0, |id| id.index);
         // A POST that was declared as a read may still write there, for example to create its key.
-        let writes =
-            route.writes(request.operation) || request.operation.writes() || context.may_write.is_set();
+        let writes = route.writes(request.operation)
+            || request.operation.writes()
+            || context.may_write.is_set()
+            || request.wrap_ttl_s.is_some()
+            || self.may_count_use(&request, route);
         context.may_write.set(writes);
         let mut request = Arc::new(request);
         let mut context = Arc::clone(context);
@@ -105,6 +109,16 @@ impl Core {
             }
             wait_for_leader(&*replica, deadline).await;
         }
+    }
+
+    /// Whether the leader may count a use of the request's token, which is a write.
+    /// Only a token that this node knows to have no limit rules that out.
+    fn may_count_use(&self, request: &Request, route: &Route) -> bool {
+        let Some(token) = request.token.as_ref().filter(|_| route.counts_use()) else { return false };
+        let Ok((unsealed, replica)) = self.open() else { return true };
+        let found =
+            self.lookup_token(token, &unsealed, &mut Transaction::begin(&unsealed.barrier, &*replica));
+        !matches!(found, Ok(Some(record)) if record.uses_left == 0)
     }
 
     /// Handles a request that the node `peer` has forwarded. Returns an encoded [`ForwardReply`].
@@ -167,5 +181,40 @@ fn decode_reply(reply: &[u8]) -> Result<LeaderOutcome, ApiError> {
         Ok(ForwardReply::NotLeader) => Ok(LeaderOutcome::NotLeader),
         // The leader may have executed the request before it sent a reply that cannot be decoded.
         Ok(ForwardReply::Unknown) | Err(_) => Ok(LeaderOutcome::Unknown),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use crate::{
+        core::{
+            test_replica::{Fault, cluster, request},
+            tests::token::{make, root},
+        },
+        logical::{ApiError, Operation},
+        secret::SecretString,
+    };
+
+    /// The status 503 tells a client to repeat the request, which a used token no longer permits.
+    #[tokio::test]
+    async fn lost_answer_to_a_read_that_writes_is_an_unknown_outcome() {
+        for (path, num_uses, wrap_ttl_s, expected) in [
+            ("auth/token/lookup-self", 1, None, true),
+            ("sys/storage/raft/autopilot/state", 1, None, true),
+            ("auth/token/lookup-self", 0, Some(60), true),
+            ("sys/storage/raft/autopilot/state", 0, None, false),
+        ] {
+            let (leader, standby) = cluster();
+            let token = make(&root(&leader), json!({ "policies": "root", "num_uses": num_uses })).await.token;
+            let mut read = request(Operation::Read, path, "{}");
+            (read.token, read.wrap_ttl_s) = (Some(SecretString::new(token)), wrap_ttl_s);
+            // The leader runs the request. After that, the standby is cut off.
+            let cut_off = std::iter::repeat_with(|| Fault::NotLeader).take(10_000);
+            standby.replica.forward_faults.lock().extend([Fault::LandedUnknown].into_iter().chain(cut_off));
+            let error = standby.core.handle(read).await.result.unwrap_err();
+            assert_eq!(error == ApiError::OutcomeUnknown, expected, "{path} {num_uses}: {error}");
+        }
     }
 }

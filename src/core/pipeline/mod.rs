@@ -264,6 +264,7 @@ impl Core {
             context.audit.wait_written().await?;
             return authorized;
         }
+        context.may_write.set(true);
         let authorized = self.authorize(request, context, route, UseLimit::CountedSeparately).await;
         context.audit.wait_written().await?;
         self.count_use(request).await?;
