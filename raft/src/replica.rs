@@ -77,7 +77,19 @@ pub struct Replica {
     pub(crate) applied: watch::Receiver<u64>,
     pub(crate) max_entry_size: u64,
     /// Runtime of consensus and the cluster port.
-    pub(crate) runtime: parking_lot::Mutex<Option<Runtime>>,
+    pub(crate) runtime: parking_lot::Mutex<RaftRuntime>,
+}
+
+/// A runtime that may be dropped in asynchronous code, where tokio's own would panic.
+#[derive(Default)]
+pub(crate) struct RaftRuntime(pub Option<Runtime>);
+
+impl Drop for RaftRuntime {
+    fn drop(&mut self) {
+        if let Some(runtime) = self.0.take() {
+            runtime.shutdown_background();
+        }
+    }
 }
 
 impl Replica {
@@ -113,13 +125,11 @@ impl Replica {
         if tokio::time::timeout(SHUTDOWN_TIMEOUT, stop).await.is_err() {
             tracing::warn!("replication did not stop within {SHUTDOWN_TIMEOUT:?}");
         }
-        if let Some(runtime) = self.runtime.lock().take() {
-            runtime.shutdown_background();
-        }
+        *self.runtime.lock() = RaftRuntime::default();
     }
 
     fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        if let Some(runtime) = self.runtime.lock().as_ref() {
+        if let Some(runtime) = &self.runtime.lock().0 {
             runtime.spawn(task);
         }
     }

@@ -45,7 +45,7 @@ use crate::{
         identity::{Identity, IdentityError, random_raft_id},
         reconciler::MembershipReconciler,
     },
-    replica::Replica,
+    replica::{RaftRuntime, Replica},
     state::{
         machine::{ClusterEpoch, Fence, Raft, StateMachine, StateMachineParts},
         observer::{StateObserver, read_directory},
@@ -146,17 +146,11 @@ impl Replica {
             .thread_name("raft")
             .enable_all()
             .build()?;
-        let started = runtime.spawn(start(config, runtime::Handle::current())).await;
-        match started.map_err(|error| StartError::Raft(error.to_string())).flatten() {
-            Ok(replica) => {
-                *replica.runtime.lock() = Some(runtime);
-                Ok(replica)
-            }
-            Err(error) => {
-                runtime.shutdown_background();
-                Err(error)
-            }
-        }
+        let started = runtime.spawn(start(config, runtime::Handle::current()));
+        let runtime = RaftRuntime(Some(runtime));
+        let replica = started.await.map_err(|error| StartError::Raft(error.to_string()))??;
+        *replica.runtime.lock() = runtime;
+        Ok(replica)
     }
 }
 

@@ -152,6 +152,8 @@ pub struct VaultNode {
     /// The request pipeline. Set once, right after it was created.
     core: OnceLock<Weak<Core>>,
     replica: RwLock<Option<Arc<Replica>>>,
+    /// Held while replication starts.
+    replica_start: tokio::sync::Mutex<()>,
     /// Held during init, unseal, seal and join.
     lifecycle: tokio::sync::Mutex<()>,
     /// Why this node is fenced. `None` if it is not.
@@ -197,6 +199,7 @@ impl VaultNode {
             process_id: uuid::random(),
             core: OnceLock::new(),
             replica: RwLock::default(),
+            replica_start: tokio::sync::Mutex::default(),
             lifecycle: tokio::sync::Mutex::default(),
             fenced: watch::channel(None).0,
             stopping: watch::channel(false).0,
@@ -306,7 +309,28 @@ impl VaultNode {
         self.core.get().and_then(Weak::upgrade)
     }
 
+    /// Starts replication, unless it already runs with this identity.
+    ///
+    /// # Cancel safety
+    /// The start goes on when the future is dropped. New key shares or a reset drop that of a join.
     async fn start_replica(
+        &self,
+        identity: Arc<Identity>,
+        directory: Option<keystead_raft::Directory>,
+    ) -> Result<Arc<Replica>, StartError> {
+        let node = self.arc();
+        let started = tokio::spawn(async move {
+            let _one_at_a_time = node.replica_start.lock().await;
+            match node.replica().filter(|replica| replica.raft_id() == identity.raft_id) {
+                Some(replica) => Ok(replica),
+                None => node.open_replica(identity, directory).await,
+            }
+        });
+        let context = "starting replication".to_owned();
+        started.await.map_err(|e| StartError::Io { context, source: std::io::Error::other(e) })?
+    }
+
+    async fn open_replica(
         &self,
         identity: Arc<Identity>,
         directory: Option<keystead_raft::Directory>,
