@@ -91,6 +91,12 @@ pub fn wall_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
 }
 
+/// Returns the time since the machine started. Unlike [`Instant`], it counts a suspension.
+pub(crate) fn uptime() -> Duration {
+    let time = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
+    Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
+}
+
 impl ClusterClock {
     /// Creates a clock that has no time until a log entry or a message of the leader sets it.
     pub(crate) fn new() -> Self {

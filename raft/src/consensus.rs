@@ -29,6 +29,9 @@ pub trait Consensus: Send + Sync + 'static {
     /// Waits until the local state includes every write that was acknowledged before the call.
     /// Works on the leader and on a standby.
     fn read_barrier(&self) -> BoxFuture<'_, Result<ReadBarrier, ReadError>>;
+    /// Returns how old the local state is, if no leader with a quorum has answered for some seconds.
+    /// `None` otherwise, and also if none has confirmed the state since this node started or was refused.
+    fn cut_off(&self) -> Option<CutOff>;
     /// Returns whether the barrier was still valid after the read.
     /// To be called before the answer is sent.
     fn confirm_read(&self, barrier: &ReadBarrier) -> bool;
@@ -238,6 +241,16 @@ pub enum ForwardError {
     /// The node refused the request: it is no longer the leader, or it is sealed.
     #[error("the leader refused the request: {0}")]
     Refused(String),
+}
+
+/// The state of a node that is cut off from the quorum.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct CutOff {
+    /// Time since this node last had all entries that a leader with a quorum had committed.
+    /// It counts a suspension of the machine.
+    pub age: Duration,
+    /// The cluster time of that moment plus the age, in milliseconds since the Unix epoch.
+    pub cluster_time_ms: u64,
 }
 
 /// Proof that this node has applied all writes that a linearizable read must see.

@@ -68,8 +68,8 @@ pub use application::{Application, Peer, TagCheck};
 pub use clock::wall_ms;
 pub use codec::DecodeError;
 pub use consensus::{
-    BoxFuture, Consensus, DiskShortage, ForwardError, LeaderInfo, Leadership, MAX_LEADER_WAIT, ProposeError,
-    ProposeOutcome, ReadBarrier, ReadError,
+    BoxFuture, Consensus, CutOff, DiskShortage, ForwardError, LeaderInfo, Leadership, MAX_LEADER_WAIT,
+    ProposeError, ProposeOutcome, ReadBarrier, ReadError,
 };
 pub use health::members::{Problem, failure_tolerance};
 pub use health::safe_to_stop::{RESTART_TEST_TIMEOUT, StopSafety};

@@ -13,10 +13,10 @@ use tokio::{runtime::Runtime, sync::watch};
 
 use crate::{
     application::Application,
-    clock::ClusterClock,
+    clock::{ClusterClock, uptime},
     cluster_view::ClusterView,
     consensus::{
-        BoxFuture, Consensus, DiskShortage, ForwardError, Leadership, MAX_LEADER_WAIT, ProposeError,
+        BoxFuture, Consensus, CutOff, DiskShortage, ForwardError, Leadership, MAX_LEADER_WAIT, ProposeError,
         ProposeOutcome, ReadBarrier, ReadError, wait_until_leader_replaced,
     },
     health::{probe::Check, warnings::MemberWarnings},
@@ -274,6 +274,10 @@ impl Consensus for Replica {
 
     fn read_barrier(&self) -> BoxFuture<'_, Result<ReadBarrier, ReadError>> {
         Box::pin(self.read_index.barrier())
+    }
+
+    fn cut_off(&self) -> Option<CutOff> {
+        self.view.local_status.health.cut_off(uptime)
     }
 
     fn confirm_read(&self, barrier: &ReadBarrier) -> bool {

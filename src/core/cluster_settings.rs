@@ -2,12 +2,14 @@
 
 use bincode::{Decode, Encode};
 
-use crate::{config::AllowList, logical::record::record};
+use crate::{barrier::MountId, config::AllowList, logical::record::record};
 
 /// Storage path of the cluster's allow list for client addresses.
 pub(super) const ALLOW_LIST_PATH: [&str; 2] = ["config", "allow-list"];
 /// Storage path of the [`CorsConfig`].
 pub(super) const CORS_PATH: [&str; 2] = ["config", "cors"];
+/// Storage path of [`ReadsWithoutQuorum`].
+pub(super) const READS_WITHOUT_QUORUM_PATH: [&str; 2] = ["config", "reads-without-quorum"];
 /// Headers that web pages may always send.
 const HEADERS: [&str; 10] = [
     "Content-Type",
@@ -21,6 +23,16 @@ const HEADERS: [&str; 10] = [
     "X-Vault-AWS-IAM-Server-ID",
     "X-Vault-Policy-Override",
 ];
+
+/// What a node without a quorum may read. The record exists only while an operator allows that.
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+pub struct ReadsWithoutQuorum {
+    /// The mounts. A later mount at the same path has another id.
+    pub mounts: Vec<MountId>,
+    /// Maximum age of the node's state, in seconds.
+    pub max_age_s: u64,
+}
+record!(ReadsWithoutQuorum, READS_WITHOUT_QUORUM);
 
 /// The origins and headers that CORS allows. The record exists only while CORS is enabled.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]

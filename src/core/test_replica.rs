@@ -9,9 +9,9 @@ use std::{
 
 use bytes::Bytes;
 use keystead_raft::{
-    AutopilotConfig, AutopilotState, BoxFuture, ClusterTlsKeys, Consensus, DiskShortage, FEATURE_LEVEL,
-    ForwardError, KeyRotation, LeaderInfo, Leadership, ProposeError, ProposeOutcome, ReadBarrier, ReadError,
-    StopSafety, Verification,
+    AutopilotConfig, AutopilotState, BoxFuture, ClusterTlsKeys, Consensus, CutOff, DiskShortage,
+    FEATURE_LEVEL, ForwardError, KeyRotation, LeaderInfo, Leadership, ProposeError, ProposeOutcome,
+    ReadBarrier, ReadError, StopSafety, Verification,
 };
 use keystead_storage::{
     ApplyEntry, ApplyOp, Command, DataDir, EncryptedState, LogEngineName, LogId, MAX_OPERATIONS, Observer,
@@ -128,6 +128,7 @@ pub struct TestReplica {
     pub leader: Mutex<Weak<Core>>,
     pub shortage: Mutex<Option<DiskShortage>>,
     pub feature_level: Mutex<u32>,
+    pub cut_off: Mutex<Option<CutOff>>,
 }
 
 impl TestReplica {
@@ -141,6 +142,7 @@ impl TestReplica {
             leader: Mutex::default(),
             shortage: Mutex::default(),
             feature_level: Mutex::new(FEATURE_LEVEL),
+            cut_off: Mutex::default(),
         })
     }
 
@@ -217,6 +219,10 @@ impl Consensus for TestReplica {
             let index = self.shared.state.applied().log_id.map_or(0, |id| id.index);
             Ok(ReadBarrier::for_tests(index, self.cluster_time_ms()))
         })
+    }
+
+    fn cut_off(&self) -> Option<CutOff> {
+        *self.cut_off.lock()
     }
 
     fn confirm_read(&self, _barrier: &ReadBarrier) -> bool {

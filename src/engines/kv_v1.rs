@@ -32,7 +32,7 @@ static DESCRIPTION: LazyLock<Description> = LazyLock::new(|| Description {
     help: "Key/value store without versions. A path holds an object, and a write replaces it.\n\
            The field ttl or lease is the time in which clients should read a secret again.",
     routes: vec![
-        route("*", &[Read, List], Access::Token, reads(handle)),
+        route("*", &[Read, List], Access::Token, reads(handle)).also_without_quorum(),
         route("*", &[Update, Delete], Access::Token, writes(handle)).exists(exists),
     ],
 });

@@ -73,6 +73,8 @@ pub struct Route<A> {
     ///
     /// Vault decodes these bodies into Go structures.
     pub ignores_field_case: bool,
+    /// Whether an operator can let a node without a quorum serve it, from an older state.
+    pub works_without_quorum: bool,
 }
 
 /// Declares an endpoint.
@@ -91,10 +93,20 @@ pub fn route<A>(
         fields,
         warns_of_unknown_fields: true,
         ignores_field_case: false,
+        works_without_quorum: false,
     }
 }
 
 impl<A> Route<A> {
+    /// Lets a node without a quorum serve the route, if `sys/config/reads-without-quorum` names its mount.
+    ///
+    /// It is for reads that create nothing. A ciphertext, for example, could have a destroyed key.
+    #[must_use]
+    pub fn also_without_quorum(mut self) -> Self {
+        self.works_without_quorum = true;
+        self
+    }
+
     /// Whether the path of the route matches the path of a request. A listing ends in a slash.
     pub fn matches(&self, path: &str, operation: Operation) -> bool {
         let is_list = operation == Operation::List;

@@ -11,8 +11,9 @@ use std::{
 use parking_lot::Mutex;
 
 use crate::{
+    clock::uptime,
     cluster_view::ClusterView,
-    consensus::ReadError,
+    consensus::{CutOff, ReadBarrier, ReadError},
     leadership::read_index::ReadIndex,
     timeouts::Timeouts,
     transport::{
@@ -23,6 +24,8 @@ use crate::{
 };
 
 const INTERVAL: Duration = Duration::from_secs(1);
+/// A sealed node sends no probes. Its first one follows the unseal within this time.
+const SEALED_INTERVAL: Duration = Duration::from_millis(20);
 /// Size of a probe and of its answer after a failure, in bytes. It needs more than a jumbo frame, so a
 /// network that loses large packets does not pass.
 const LARGE_PROBE_BYTES: usize = 16 << 10;
@@ -53,18 +56,56 @@ pub(crate) enum Check {
 pub(crate) struct NodeHealth {
     timeouts: Timeouts,
     failures: Mutex<[Option<(Fault, Instant)>; 3]>,
+    last_reads: Mutex<LastReads>,
+}
+
+/// When the last read probes with a result began, as the [`uptime`] of the machine.
+#[derive(Default)]
+struct LastReads {
+    /// A leader with a quorum has answered.
+    answered: Duration,
+    /// This node also had all its entries. The number is the cluster time in milliseconds.
+    confirmed: Option<(Duration, u64)>,
 }
 
 impl NodeHealth {
     /// Creates the health of a node without failures.
     pub(crate) fn new(timeouts: Timeouts) -> Self {
-        Self { timeouts, failures: Mutex::default() }
+        Self { timeouts, failures: Mutex::default(), last_reads: Mutex::default() }
     }
 
     /// Records the result of a check that began at the time `began`.
     pub(crate) fn record(&self, check: Check, fault: Option<Fault>, began: Instant) {
         let failure = &mut self.failures.lock()[check as usize];
         *failure = fault.map(|fault| (fault, failure.map_or(began, |(_, since)| since)));
+    }
+
+    /// Records how far a read probe came that began at the uptime `began`.
+    fn record_read(&self, result: &Result<ReadBarrier, ReadError>, began: Duration) {
+        let mut last = self.last_reads.lock();
+        match result {
+            Ok(barrier) => {
+                *last = LastReads { answered: began, confirmed: Some((began, barrier.cluster_time_ms)) }
+            }
+            Err(ReadError::Behind) => last.answered = began,
+            Err(_) => {}
+        }
+    }
+
+    /// Keeps this node from serving without a quorum, until a leader confirms its state again.
+    pub(crate) fn forget_confirmed_state(&self) {
+        self.last_reads.lock().confirmed = None;
+    }
+
+    /// See [`Consensus::cut_off`](crate::Consensus::cut_off). Only a node with a failure calls `uptime`.
+    pub(crate) fn cut_off(&self, uptime: impl FnOnce() -> Duration) -> Option<CutOff> {
+        self.failures.lock()[Check::Read as usize].filter(|(fault, _)| *fault != Fault::Behind)?;
+        let (last, now) = (self.last_reads.lock(), uptime());
+        let (confirmed, time_ms) = last.confirmed?;
+        let age = now.saturating_sub(confirmed);
+        let cluster_time_ms = time_ms.saturating_add(age.as_millis() as u64);
+        (now.saturating_sub(last.answered) >= self.timeouts.stall())
+            .then_some(CutOff { age, cluster_time_ms })
     }
 
     /// Returns the fault of a check that fails now, however briefly.
@@ -84,8 +125,10 @@ impl NodeHealth {
 /// A standby also learns cluster time that way.
 pub(crate) async fn probe_reads(view: ClusterView, read_index: ReadIndex) {
     loop {
-        let began = Instant::now();
-        let fault = match read_index.barrier().await {
+        let (began, began_uptime) = (Instant::now(), uptime());
+        let result = read_index.barrier().await;
+        view.local_status.health.record_read(&result, began_uptime);
+        let fault = match result {
             Ok(_) | Err(ReadError::Sealed) => None,
             // A full disk stores no entries. The leader serves the reads of such a node.
             Err(ReadError::Behind) if view.local_status.current().disk_full => None,
@@ -128,15 +171,32 @@ pub(crate) async fn probe_forwarding(view: ClusterView, pool: Arc<Pool>) {
 async fn pause(view: &ClusterView) {
     let mut leadership = view.leadership.clone();
     leadership.mark_unchanged();
+    let interval = if view.local_status.is_sealed() { SEALED_INTERVAL } else { INTERVAL };
     tokio::select! {
         Ok(()) = leadership.changed() => {}
-        () = tokio::time::sleep(INTERVAL) => {}
+        () = tokio::time::sleep(interval) => {}
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn age_counts_from_the_last_complete_state() {
+        let (health, seconds) = (NodeHealth::new(Timeouts::default()), Duration::from_secs);
+        let cut_off =
+            |at| health.cut_off(|| seconds(at)).map(|found| (found.age.as_secs(), found.cluster_time_ms));
+        health.record(Check::Read, Some(Fault::NoAnswer), Instant::now());
+        assert_eq!(cut_off(100), None, "after a restart");
+        health.record_read(&Ok(ReadBarrier::for_tests(1, 7_000)), seconds(100));
+        assert_eq!(cut_off(104), None, "during an election");
+        health.record_read(&Err(ReadError::Behind), seconds(160));
+        assert_eq!(cut_off(161), None, "the leader serves for a node that lags");
+        assert_eq!(cut_off(170), Some((70, 77_000)));
+        health.forget_confirmed_state();
+        assert_eq!(cut_off(170), None, "after a refusal");
+    }
 
     #[test]
     fn only_a_lasting_failure_makes_a_node_unhealthy() {

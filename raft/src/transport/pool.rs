@@ -151,6 +151,8 @@ impl Pool {
     fn record_refusal(&self, error: &DialError) {
         match error {
             DialError::Refused { node, refusal } => {
+                // This node may have been removed, or its cluster may have been recovered without it.
+                self.local_status.health.forget_confirmed_state();
                 let mut last = self.refused.lock();
                 if last.as_ref() != Some(refusal) {
                     tracing::warn!(node, %refusal, "a member refuses this node");

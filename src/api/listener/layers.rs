@@ -25,10 +25,15 @@ use super::{
     rules::ListenerRules,
 };
 use crate::{
-    core::Core,
-    logical::{ApiError, not_enough_memory},
+    core::{Core, pipeline::DataAge},
+    logical::{ApiError, fields::parse_bool, not_enough_memory},
     quota::rate_limit::RateLimitDecision,
 };
+
+/// A request with this header is never answered without a quorum.
+const REQUIRE_QUORUM: &str = "x-keystead-require-quorum";
+/// In a response without a quorum: the age of the node's data, in seconds.
+const DATA_AGE: &str = "x-keystead-data-age";
 
 /// The state that all requests of a listener share.
 pub(super) struct ListenerState {
@@ -99,6 +104,7 @@ pub(super) async fn answer(listener: Arc<ListenerState>, request: axum::extract:
         .layer(layer!(receive_body))
         .layer(layer!(limit_waiting_reads))
         .layer(layer!(limit_duration))
+        .layer(layer!(report_data_age))
         .service_fn(route);
     let (head, body) = request.into_parts();
     let refuse = listener.front_end.error_renderer(&head);
@@ -240,6 +246,19 @@ async fn limit_duration(request: Box<Translated>, next: impl Next<Translated>) -
             }
         }))
     })
+}
+
+/// Accepts an answer without a quorum unless the client refuses it, and tells the client its age.
+async fn report_data_age(mut request: Box<Translated>, next: impl Next<Translated>) -> Outcome {
+    let mut required = request.http.head.headers.get_all(REQUIRE_QUORUM).iter();
+    let accepts = required.all(|value| value.to_str().ok().and_then(parse_bool) == Some(false));
+    let age = accepts.then(DataAge::default);
+    request.vault.context.data_age.clone_from(&age);
+    let mut response = next.oneshot(request).await?;
+    if let Some(age) = age.as_ref().and_then(DataAge::get) {
+        response.headers_mut().insert(DATA_AGE, age.as_secs().into());
+    }
+    Ok(response)
 }
 
 /// Passes a request to the router of the front end.

@@ -6,6 +6,7 @@ use std::{
         Arc,
         atomic::{AtomicBool, Ordering},
     },
+    time::Duration,
 };
 
 use parking_lot::Mutex;
@@ -37,6 +38,24 @@ pub struct RequestContext {
     pub token_required: bool,
     /// Whether the request may change something. If so, its outcome after a timeout is unknown.
     pub may_write: MayWrite,
+    /// `None` if the request must not be answered without a quorum.
+    pub data_age: Option<DataAge>,
+}
+
+/// The age of the state from which a request was answered without a quorum. Copies share the value.
+#[derive(Clone, Default)]
+pub struct DataAge(Arc<Mutex<Option<Duration>>>);
+
+impl DataAge {
+    /// Records that the request has read a state of this age.
+    pub fn set(&self, age: Duration) {
+        *self.0.lock() = Some(age);
+    }
+
+    /// Returns the age; `None` if all reads of the request were linearizable.
+    pub fn get(&self) -> Option<Duration> {
+        *self.0.lock()
+    }
 }
 
 /// Whether a request may change something. Copies share the value.

@@ -23,18 +23,19 @@ mod route;
 pub mod routes;
 pub(super) mod single_flight;
 mod token_check;
+mod without_quorum;
 
 use std::{
     sync::Arc,
     time::{Duration, Instant},
 };
 
-use keystead_raft::{BoxFuture, Consensus, ReadError};
+use keystead_raft::{BoxFuture, Consensus, CutOff, ReadBarrier, ReadError};
 
 pub use self::route::{Access, Action, Route, RunsOn};
 pub(crate) use self::{
     authorization::Caller,
-    context::{RequestContext, Upload},
+    context::{DataAge, RequestContext, Upload},
 };
 pub(super) use self::{
     authorization::{Audited, UncheckedCall, UseLimit},
@@ -61,6 +62,14 @@ use crate::{
 
 /// Maximum number of times that a request runs again after a conflict with another write.
 pub(super) const MAX_RERUNS: usize = 32;
+
+/// Why the state of this node is new enough for a read.
+enum Freshness {
+    /// It has every acknowledged write.
+    Confirmed(ReadBarrier),
+    /// This node has no quorum, and an operator has allowed reads from a state of this age.
+    CutOff(CutOff),
+}
 
 impl Core {
     /// Runs a request and waits until an audit device has recorded it.
@@ -228,11 +237,15 @@ impl Core {
         context: &RequestContext,
         route: &Route,
     ) -> HandlerResult {
-        self.linearizable_read(request, context, |unsealed, txn| {
+        let read = self.linearizable_read(request, context, |unsealed, txn| {
             let call = UncheckedCall { core: self, request, context, route, unsealed };
             call.run(run, UseLimit::LeaderOnly, txn)
-        })
-        .await
+        });
+        let result = read.await;
+        match context.data_age.as_ref().and_then(DataAge::get) {
+            Some(age) => without_quorum::response(request, result, age),
+            None => result,
+        }
     }
 
     /// Authenticates, authorizes and audits a request in a linearizable read, without running it.
@@ -315,7 +328,7 @@ impl Core {
     ///
     /// It sees every write that was acknowledged before the request came in, at one point in time.
     /// [`ApiError::LeaderOnly`] means that `work` writes, that this node lags, or that the data
-    /// keep changing.
+    /// keep changing. [`without_quorum`] has the one exception, which sets `context.data_age`.
     pub(super) async fn linearizable_read<T>(
         &self,
         request: &Request,
@@ -326,22 +339,14 @@ impl Core {
         let mut reruns = 0;
         let (mut permit, mut prepared) = (None, None);
         loop {
-            let (_, replica) = self.open()?;
-            let barrier = match replica.read_barrier().await {
-                Ok(barrier) => barrier,
-                Err(ReadError::Sealed) => return Err(ApiError::Sealed),
-                Err(ReadError::Behind) => return Err(ApiError::LeaderOnly),
-                Err(ReadError::NoLeader | ReadError::Timeout | ReadError::Stopped(_)) => {
-                    if tokio::time::Instant::now() >= deadline {
-                        return Err(ApiError::NoLeader);
-                    }
-                    wait_for_leader(&*replica, deadline).await;
-                    continue;
-                }
-            };
+            let freshness = self.wait_for_state(request, context, deadline).await?;
             // After the wait, this node has the keys of every acknowledged write and batch token.
-            let (unsealed, _) = self.open()?;
-            let mut txn = Transaction::begin_at(&unsealed.barrier, &*replica, barrier.cluster_time_ms);
+            let (unsealed, replica) = self.open()?;
+            let time_ms = match &freshness {
+                Freshness::Confirmed(barrier) => barrier.cluster_time_ms,
+                Freshness::CutOff(cut_off) => cut_off.cluster_time_ms.max(replica.cluster_time_ms()),
+            };
+            let mut txn = Transaction::begin_at(&unsealed.barrier, &*replica, time_ms);
             txn.set_listing_permit(permit.as_ref());
             txn.set_prepared(prepared.clone())?;
             let result = blocking_if(request.operation == Operation::List, || work(&unsealed, &mut txn));
@@ -369,7 +374,11 @@ impl Core {
                 deadline = tokio::time::Instant::now() + self.settings.election_wait;
                 continue;
             }
-            if !txn.needs_newer_keys() && txn.reads_are_consistent()? && replica.confirm_read(&barrier) {
+            let is_confirmed = || match &freshness {
+                Freshness::Confirmed(barrier) => replica.confirm_read(barrier),
+                Freshness::CutOff(_) => true,
+            };
+            if !txn.needs_newer_keys() && txn.reads_are_consistent()? && is_confirmed() {
                 return result;
             }
             // The leader can lock what the request reads. Listings take long, so they go there sooner.
@@ -378,6 +387,33 @@ impl Core {
                 return Err(ApiError::LeaderOnly);
             }
             self.clear_record_caches();
+        }
+    }
+
+    /// Waits until the state of this node is new enough for a request. After `deadline` it gives up.
+    async fn wait_for_state(
+        &self,
+        request: &Request,
+        context: &RequestContext,
+        deadline: tokio::time::Instant,
+    ) -> Result<Freshness, ApiError> {
+        let mut has_failed = false;
+        loop {
+            if let Some(cut_off) = self.may_read_without_quorum(request, context) {
+                context.data_age.iter().for_each(|age| age.set(cut_off.age));
+                return Ok(Freshness::CutOff(cut_off));
+            }
+            if has_failed && tokio::time::Instant::now() >= deadline {
+                return Err(ApiError::NoLeader);
+            }
+            let (_, replica) = self.open()?;
+            match replica.read_barrier().await {
+                Ok(barrier) => return Ok(Freshness::Confirmed(barrier)),
+                Err(ReadError::Sealed) => return Err(ApiError::Sealed),
+                Err(ReadError::Behind) => return Err(ApiError::LeaderOnly),
+                Err(ReadError::NoLeader | ReadError::Timeout | ReadError::Stopped(_)) => has_failed = true,
+            }
+            wait_for_leader(&*replica, deadline).await;
         }
     }
 

@@ -1,5 +1,6 @@
 //! `sys/health`, `sys/livez` and `sys/readyz`, which load balancers and orchestrators call.
 
+use keystead_storage::units;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -14,7 +15,7 @@ use crate::{
         ApiError, HandlerResult, HealthState,
         Operation::Read,
         Request, ResponseBody,
-        fields::{NoFields, integer, parse_bool},
+        fields::{integer, parse_bool},
         go_json,
     },
     state::Transaction,
@@ -36,6 +37,8 @@ struct HealthFields {
     standbyok: Option<Value>,
     /// No effect. There are no performance standbys.
     perfstandbyok: Option<Value>,
+    /// If true, a node that serves reads without a quorum responds like a standby.
+    readonlyok: Option<Value>,
     /// Status of the leader. The default is 200.
     activecode: Option<Value>,
     /// Status of a standby. The default is 429.
@@ -54,12 +57,24 @@ struct HealthFields {
     performancestandbycode: Option<Value>,
 }
 
+#[derive(Deserialize, JsonSchema)]
+struct ReadinessFields {
+    /// If true, a node that serves reads without a quorum is ready.
+    readonlyok: Option<Value>,
+}
+
 impl Core {
     /// The warnings that the client may read.
     pub(in crate::core) fn warnings(&self, facts: &HealthFacts, request: &Request) -> Vec<String> {
         let audit = self.audit.failing_devices().into_iter();
         let audit = audit.map(|text| Warning::private(text, "An audit device of this node does not record."));
-        let warnings: Vec<Warning> = facts.warnings.iter().cloned().chain(audit).collect();
+        let read_only = self.time_left_without_quorum().map(|left| {
+            let left = units::duration(left);
+            Warning::public(format!(
+                "This node serves reads of some mounts without a quorum, for another {left}."
+            ))
+        });
+        let warnings: Vec<Warning> = facts.warnings.iter().cloned().chain(read_only).chain(audit).collect();
         let has_details = warnings.iter().any(|warning| warning.text != warning.public);
         Warning::texts(&warnings, has_details && self.has_valid_token(request))
     }
@@ -125,6 +140,9 @@ async fn health(call: NodeCall<'_>, query: HealthFields) -> HandlerResult {
             codes[of as usize] = code;
         }
     }
+    if is_read_only_ok(call.core, query.readonlyok)? && state == HealthState::Unhealthy {
+        state = HealthState::Standby;
+    }
     if state == HealthState::Standby && standby_ok {
         state = HealthState::Active;
     }
@@ -166,9 +184,10 @@ async fn liveness(call: NodeCall<'_>, query: HealthFields) -> HandlerResult {
 }
 
 /// `/ready` and `/readyz`: 200 if this node serves or forwards requests for secrets.
-async fn readiness(call: NodeCall<'_>, _: NoFields) -> HandlerResult {
+async fn readiness(call: NodeCall<'_>, query: ReadinessFields) -> HandlerResult {
     let facts = call.core.node.health();
-    let ready = facts.initialized && !facts.sealed && facts.leader_known && !facts.cannot_serve;
+    let ready = is_read_only_ok(call.core, query.readonlyok)?
+        || (facts.initialized && !facts.sealed && facts.leader_known && !facts.cannot_serve);
     let body = go_json::to_string(&serde_json::json!({
         "initialized": facts.initialized,
         "leader_known": facts.leader_known,
@@ -177,6 +196,11 @@ async fn readiness(call: NodeCall<'_>, _: NoFields) -> HandlerResult {
     }));
     let state = if ready { HealthState::Active } else { HealthState::Sealed };
     Ok(ResponseBody::Health { state, code: None, body })
+}
+
+/// Whether this node serves reads without a quorum, and the client has asked to count that as healthy.
+fn is_read_only_ok(core: &Core, flag: Option<Value>) -> Result<bool, ApiError> {
+    Ok(health_flag(flag)? && core.time_left_without_quorum().is_some())
 }
 
 /// A flag of `sys/health`. A flag without a value is true.

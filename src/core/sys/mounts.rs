@@ -58,7 +58,9 @@ pub(in crate::core) fn routes() -> Vec<Route> {
         route("sys/remount", &[Update], Access::Sudo, writes(remount)),
         route("sys/remount/status/*", &[Read], Access::Token, reads(remount_status)),
         route("sys/internal/ui/mounts", &[Read], Access::OptionalToken, reads(visible_mounts)),
-        route("sys/internal/ui/mounts/*", &[Read], Access::OptionalToken, reads(visible_mount)),
+        // `kv get` asks for the version of its mount first.
+        route("sys/internal/ui/mounts/*", &[Read], Access::OptionalToken, reads(visible_mount))
+            .also_without_quorum(),
     ]
 }
 

@@ -12,6 +12,7 @@ mod restriction;
 mod sys;
 pub mod token;
 mod transit;
+mod without_quorum;
 
 use std::{sync::Arc, time::Duration};
 

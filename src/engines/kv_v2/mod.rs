@@ -52,7 +52,8 @@ static DESCRIPTION: LazyLock<Description> = LazyLock::new(|| Description {
             &[Read],
             Access::Token,
             reads(|request, fields, view| Key::new(request).read(fields, view)),
-        ),
+        )
+        .also_without_quorum(),
         route(
             "data/*",
             &[Update],
@@ -95,13 +96,15 @@ static DESCRIPTION: LazyLock<Description> = LazyLock::new(|| Description {
             &[Read],
             Access::Token,
             reads(|request, NoFields, view| Key::new(request).read_metadata(view)),
-        ),
+        )
+        .also_without_quorum(),
         route(
             "metadata/*",
             &[List],
             Access::Token,
             reads(|request, NoFields, view| Key::new(request).list(&request.original.page()?, view)),
-        ),
+        )
+        .also_without_quorum(),
         route(
             "metadata/*",
             &[Update],
@@ -126,7 +129,8 @@ static DESCRIPTION: LazyLock<Description> = LazyLock::new(|| Description {
             &[Read],
             Access::Token,
             reads(|request, fields, view| Key::new(request).subkeys(fields, view)),
-        ),
+        )
+        .also_without_quorum(),
     ],
 });
 

@@ -86,6 +86,8 @@ kinds! {
     COUNTED = 53,
     /// Session of the web console. It is sealed into a cookie, and not stored.
     CONSOLE_SESSION = 54,
+    /// The mounts that a node without a quorum may read.
+    READS_WITHOUT_QUORUM = 55,
 }
 
 #[cfg(test)]

@@ -10,3 +10,4 @@ mod leadership;
 mod linearizable;
 mod membership;
 mod restart;
+mod without_quorum;

@@ -52,6 +52,19 @@ impl Minio {
         Self { _process: process, data, mc, s3 }
     }
 
+    /// Starts MinIO with all KES listeners of a cluster, and the default key `minio-default`.
+    async fn with_kes(vault: &KesCluster, api_key: &str) -> Self {
+        let urls: Vec<_> = vault.addresses.iter().map(|address| format!("https://{address}")).collect();
+        let variables = [
+            ("ENDPOINT", urls.join(",")),
+            ("API_KEY", api_key.to_owned()),
+            ("CAPATH", vault.cluster.pki().ca_file().display().to_string()),
+            ("KEY_NAME", "minio-default".to_owned()),
+        ];
+        let variables = variables.map(|(name, value)| (format!("MINIO_KMS_KES_{name}"), value));
+        Self::start(vault.cluster.directory(), &variables).await
+    }
+
     async fn mc(&self, line: &str) -> String {
         run(&self.mc, line).await
     }
@@ -154,15 +167,7 @@ async fn minio_loses_no_upload_in_a_rotation_or_a_failover() {
     let others = ["/v1/key/list/*", "/v1/status", "/v1/api", "/v1/metrics"].map(str::to_owned);
     let allow = [&of_keys[..], &others[..]].concat();
     let key = vault.grant("minio", json!({ "allow": allow })).await;
-    let urls: Vec<_> = vault.addresses.iter().map(|address| format!("https://{address}")).collect();
-    let variables = [
-        ("ENDPOINT", urls.join(",")),
-        ("API_KEY", key.expose().to_string()),
-        ("CAPATH", vault.cluster.pki().ca_file().display().to_string()),
-        ("KEY_NAME", "minio-default".to_owned()),
-    ];
-    let variables = variables.map(|(name, value)| (format!("MINIO_KMS_KES_{name}"), value));
-    let minio = Minio::start(vault.cluster.directory(), &variables).await;
+    let minio = Minio::with_kes(&vault, &key.expose()).await;
 
     minio.mc("admin kms key create m minio-photos").await;
     for (name, error) in [("minio-photos", "key ID already exi"), ("other", "insufficient permissions")] {
@@ -198,6 +203,28 @@ async fn minio_loses_no_upload_in_a_rotation_or_a_failover() {
     minio.check("logs/0", "AES256").await;
     vault.vault("POST", "transit/keys/minio-photos/enable", json!({})).await;
     minio.check("photos/0", "aws:kms").await;
+}
+
+#[tokio::test]
+#[ignore = "tests/run --all: needs MinIO and mc"]
+async fn minio_returns_its_objects_while_two_nodes_are_down() {
+    let vault = KesCluster::start(three_nodes()).await;
+    let key =
+        vault.grant("minio", json!({ "allow": ["/v1/key/*", "/v1/key/*/*", "/v1/status", "/v1/api"] })).await;
+    let minio = Minio::with_kes(&vault, &key.expose()).await;
+    let allowed = json!({ "mounts": "transit", "max_age": "1h" });
+    vault.vault("POST", "sys/config/reads-without-quorum", allowed).await;
+    minio.bucket("logs", "sse-s3").await;
+    minio.put("logs/a").await.ok().unwrap();
+
+    let leader = vault.cluster.leader().await.unwrap();
+    let last = vault.cluster.others(leader)[0];
+    vault.cluster.at(last).get("applied").await.unwrap();
+    vault.cluster.kill_together(&vault.cluster.others(last)).unwrap();
+    for _ in 0..6 {
+        minio.check("logs/a", "AES256").await;
+    }
+    assert_eq!(vault.client(last, &key).generate("minio-default").await.status, 503);
 }
 
 /// Starts `server -dev-kes`, and returns it with the variables for MinIO that it prints.

@@ -49,8 +49,10 @@ pub(in crate::core) fn routes() -> Vec<Route> {
         route("auth/token/create/*", &[Update], Access::Token, writes(create)),
         route("auth/token/create-orphan", &[Update], Access::Token, writes(create)),
         route("auth/token/lookup", &[Read, Update], Access::Token, lookup_sent),
-        route("auth/token/lookup-self", &[Read], Access::Token, lookup_self),
-        route("auth/token/lookup-self", &[Update], Access::Token, lookup_self).without_field_warnings(),
+        route("auth/token/lookup-self", &[Read], Access::Token, lookup_self).also_without_quorum(),
+        route("auth/token/lookup-self", &[Update], Access::Token, lookup_self)
+            .without_field_warnings()
+            .also_without_quorum(),
         route("auth/token/lookup-accessor", &[Update], Access::Token, reads(lookup_accessor)),
         route("auth/token/renew", &[Update], Access::Token, renew_sent).without_field_warnings(),
         route("auth/token/renew-self", &[Update], Access::Token, renew_self).without_field_warnings(),
