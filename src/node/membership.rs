@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use keystead_raft::{
     AutopilotConfig, AutopilotState, BoxFuture, ClusterTlsKeys, KeyRotation, MembershipError, ProbeResult,
-    Problem, Replica, StepDownError, StopSafety, Verification,
+    Problem, ProposeError, Replica, StepDownError, StopSafety, Verification,
 };
 use serde_json::{Map, Value};
 
@@ -173,7 +173,8 @@ fn step_down_error(error: StepDownError) -> ApiError {
 /// Converts an error of a membership change to the error for the client.
 pub fn membership_error(error: MembershipError) -> ApiError {
     match error {
-        MembershipError::NotLeader => ApiError::NoLeader,
+        // A new leader refuses proposals until a majority has answered it. The request is then repeated.
+        MembershipError::NotLeader | MembershipError::Propose(ProposeError::NotLeader) => ApiError::NoLeader,
         MembershipError::InUse { .. }
         | MembershipError::Collision
         | MembershipError::Removed
