@@ -35,6 +35,11 @@ const WRITERS: usize = 4;
 const PAUSE: Duration = Duration::from_millis(10);
 /// Number of acknowledged writes before the fault, and after the recovery.
 const WRITES: usize = 150;
+/// Round trip between the nodes in [`Drill::SlowNetwork`], and the number of writes in each of its steps.
+const SLOW_ROUND_TRIP: Duration = Duration::from_millis(200);
+const SLOW_WRITES: usize = 20;
+/// Number of lines of each node's log in the result of a failed drill.
+const LOG_LINES: usize = 40;
 /// Time limit for everything that the cluster does by itself.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time limit for the start of the cluster.
@@ -57,6 +62,8 @@ pub enum Drill {
     NodeLoss,
     /// The leader cannot reach the other nodes.
     Partition,
+    /// The round trip between the nodes is 200 ms, and the leader is killed.
+    SlowNetwork,
     /// The disk of the leader is almost full.
     DiskFull,
     /// The HSM that unseals the nodes is not available, and a node restarts.
@@ -67,11 +74,12 @@ pub enum Drill {
 
 impl Drill {
     /// All failover drills.
-    pub const ALL: [Self; 7] = [
+    pub const ALL: [Self; 8] = [
         Self::LeaderKill,
         Self::LeaderTransfer,
         Self::NodeLoss,
         Self::Partition,
+        Self::SlowNetwork,
         Self::DiskFull,
         Self::HsmLoss,
         Self::Restore,
@@ -84,6 +92,7 @@ impl Drill {
             Self::LeaderTransfer => "leader-transfer",
             Self::NodeLoss => "node-loss",
             Self::Partition => "partition",
+            Self::SlowNetwork => "slow-network",
             Self::DiskFull => "disk-full",
             Self::HsmLoss => "hsm-loss",
             Self::Restore => "restore",
@@ -97,6 +106,7 @@ impl Drill {
             Self::LeaderTransfer => "the leader hands over to another node",
             Self::NodeLoss => "a standby loses its disk and is replaced",
             Self::Partition => "the leader cannot reach the other nodes",
+            Self::SlowNetwork => "the leader is killed while a round trip takes 200 ms",
             Self::DiskFull => "the disk of the leader fills up",
             Self::HsmLoss => "the HSM is gone while a node restarts",
             Self::Restore => "all disks are lost, and a snapshot is restored",
@@ -108,6 +118,7 @@ impl Drill {
         Duration::from_secs(match self {
             Self::LeaderTransfer | Self::NodeLoss | Self::HsmLoss => 3,
             Self::LeaderKill | Self::Partition | Self::DiskFull => 5,
+            Self::SlowNetwork => 10,
             Self::Restore => 300,
         })
     }
@@ -191,6 +202,7 @@ pub async fn run(
     let mut abort = pin!(abort);
     progress("starting three nodes");
     let start = Box::pin(DrillCluster::start(drill, settings, backup.is_none()));
+    let mut logs = None;
     let result = match supervise(start, START_TIMEOUT, &mut abort).await {
         Ok(site) => {
             let exercise = Exercise::new(drill, &site, backup, measured, progress);
@@ -207,6 +219,7 @@ pub async fn run(
                 (stop, _) => stop,
             });
             measured = exercise.into_measurement();
+            logs = Some(log_ends(&site.cluster));
             result
         }
         Err(stop) => Err(stop),
@@ -222,7 +235,20 @@ pub async fn run(
         Err(Stop::Skipped(why)) => measured.stop(Verdict::Skipped, why),
     }
     measured.decide();
+    if measured.verdict == Verdict::Failed && measured.log.is_none() {
+        measured.log = logs;
+    }
     measured
+}
+
+/// Returns the last lines of each node's log.
+fn log_ends(cluster: &Cluster) -> String {
+    let end = |node: &Node| {
+        let log = node.log();
+        let lines: Vec<&str> = log.lines().collect();
+        format!("--- {} ---\n{}\n", node.name(), lines[lines.len().saturating_sub(LOG_LINES)..].join("\n"))
+    };
+    cluster.nodes().iter().map(end).collect()
 }
 
 /// Runs `work` until it ends, its time is up, or the run is aborted.
@@ -262,7 +288,7 @@ impl DrillCluster {
         let (mut disks, mut tokens) = (Vec::new(), None);
         let cluster = match drill {
             _ if !initialize => Box::pin(builder.start()).await?,
-            Drill::Partition => {
+            Drill::Partition | Drill::SlowNetwork => {
                 let cluster = Box::pin(builder.with_net().ready()).await?;
                 if !cluster.net().sees_all_nodes() {
                     let why = "the sockets of a program with capabilities are hidden: run the drill as root";
@@ -422,6 +448,16 @@ impl<'a> Exercise<'a> {
                     if self.load.last_write(false) > before { Ok(()) } else { Err("none failed".to_owned()) }
                 })
                 .await?;
+                cluster.net().heal();
+                Ok(())
+            }
+            Drill::SlowNetwork => {
+                cluster.net().delay(&NODES, SLOW_ROUND_TRIP);
+                self.load.wait_for_writes(SLOW_WRITES).await?;
+                let leader = cluster.leader().await?;
+                cluster.at(leader).kill();
+                self.load.wait_for_writes(SLOW_WRITES).await?;
+                cluster.start_and_unseal(leader).await?;
                 cluster.net().heal();
                 Ok(())
             }

@@ -54,7 +54,7 @@ pub struct Measurement {
     pub verdict: Verdict,
     /// Why the drill did not pass.
     pub reasons: Vec<String>,
-    /// End of the log of a node that ended unexpectedly.
+    /// After a failure: the end of the nodes' logs, or that of a node that ended unexpectedly.
     pub log: Option<String>,
     /// Longest time without an acknowledged write after the fault (recovery time, RTO).
     pub without_writes_ms: Option<u32>,

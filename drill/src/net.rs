@@ -1,16 +1,18 @@
-//! A simulated network between the cluster ports that can block or close single links.
+//! A simulated network between the cluster ports that can delay, block or close single links.
 //!
 //! A proxy is in front of each cluster port, and the nodes advertise the proxies' addresses. The
 //! proxy finds the connecting node in the kernel's socket table, so faults can apply to one
 //! direction between two nodes. A blocked direction delivers nothing but stays open, like a network
 //! partition. The data arrives later.
 use std::{
-    collections::HashSet,
+    collections::{HashMap, HashSet},
+    hash::{BuildHasher as _, RandomState},
     net::SocketAddr,
     sync::{
         Arc, Mutex, PoisonError,
         atomic::{AtomicU32, Ordering},
     },
+    time::Duration,
 };
 
 use tokio::{
@@ -19,8 +21,9 @@ use tokio::{
         TcpListener, TcpStream,
         tcp::{OwnedReadHalf, OwnedWriteHalf},
     },
-    sync::watch,
+    sync::{mpsc, watch},
     task::JoinHandle,
+    time::Instant,
 };
 
 use crate::{Error, Result};
@@ -30,6 +33,9 @@ use crate::{Error, Result};
 /// The proxies must see the sockets of the nodes, which otherwise only root can. Such nodes have
 /// only made-up secrets.
 pub const INSPECTABLE_VARIABLE: &str = "KEYSTEAD_DRILL_INSPECTABLE";
+
+/// Maximum number of pieces of data on their way, in each direction of a connection.
+const PIECES_IN_FLIGHT: usize = 64;
 
 /// Direction of the data on a connection between two nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -48,6 +54,28 @@ struct Rules {
     stalled: HashSet<(Link, Direction)>,
     /// Closed links: connections up to this number are closed.
     broken: Vec<(Link, u64)>,
+    /// The mean time that data take to or from a node.
+    delays: HashMap<usize, Duration>,
+    /// The largest piece of data that passes from one node to another, in bytes.
+    max_bytes: HashMap<(usize, usize), usize>,
+}
+
+impl Rules {
+    /// Returns the time that a piece of data takes: between two and four thirds of the mean.
+    fn delay(&self, (dialler, dialled): Link) -> Duration {
+        let mean = dialler.into_iter().chain([dialled]).filter_map(|node| self.delays.get(&node)).max();
+        let random = (RandomState::new().hash_one(()) % 1_000) as f64 / 1_000.0;
+        mean.map_or(Duration::ZERO, |mean| mean.mul_f64((2.0 + 2.0 * random) / 3.0))
+    }
+
+    fn passes(&self, link: Link, direction: Direction, bytes: usize) -> bool {
+        let ends = link.0.map(|dialler| match direction {
+            Direction::Requests => (dialler, link.1),
+            Direction::Replies => (link.1, dialler),
+        });
+        !self.stalled.contains(&(link, direction))
+            && ends.and_then(|ends| self.max_bytes.get(&ends)).is_none_or(|max| bytes <= *max)
+    }
 }
 
 struct Shared {
@@ -56,7 +84,7 @@ struct Shared {
     opened: Mutex<u64>,
 }
 
-/// Proxies between the cluster ports of the nodes that can block or close single links.
+/// Proxies between the cluster ports of the nodes that can delay, block or close single links.
 pub struct Net {
     shared: Arc<Shared>,
     tasks: Vec<JoinHandle<()>>,
@@ -111,9 +139,26 @@ impl Net {
         }
     }
 
-    /// Unblocks all links between nodes. Blocked data then arrives.
+    /// Gives the connections of these nodes a mean round trip, with a jitter of a third in each direction.
+    pub fn delay(&self, nodes: &[usize], round_trip: Duration) {
+        self.shared
+            .rules
+            .send_modify(|rules| rules.delays.extend(nodes.iter().map(|node| (*node, round_trip / 2))));
+    }
+
+    /// Lets no piece of more than `max_bytes` pass from one node to another, as with a wrong MTU.
+    /// As in TCP, the data behind such a piece wait, too.
+    pub fn lose_large_packets(&self, from: usize, to: usize, max_bytes: usize) {
+        self.shared.rules.send_modify(|rules| {
+            rules.max_bytes.insert((from, to), max_bytes);
+        });
+    }
+
+    /// Ends all blocks, delays and losses. Blocked data then arrives.
     pub fn heal(&self) {
-        self.shared.rules.send_modify(|rules| rules.stalled.clear());
+        self.shared.rules.send_modify(|rules| {
+            *rules = Rules { broken: std::mem::take(&mut rules.broken), ..Rules::default() };
+        });
     }
 
     /// Closes all connections that `dialler` has opened to `dialled`. Blocked data is lost.
@@ -131,7 +176,9 @@ async fn relay(shared: Arc<Shared>, owner: usize, listener: TcpListener, back: S
             let (Ok(local), Ok(far)) = (near.local_addr(), TcpStream::connect(back).await) else { return };
             drop((near.set_nodelay(true), far.set_nodelay(true)));
             let pids: Vec<u32> = shared.pids.iter().map(|pid| pid.load(Ordering::Acquire)).collect();
-            let dialler = tokio::task::spawn_blocking(move || dialler_of(from, local, &pids)).await;
+            // The kernel's table can miss a socket while others open and close. No fault would apply then.
+            let find = move || (0..3).find_map(|_| dialler_of(from, local, &pids));
+            let dialler = tokio::task::spawn_blocking(find).await;
             let link = (dialler.unwrap_or(None), owner);
             let number = {
                 let mut opened = shared.opened.lock().unwrap_or_else(PoisonError::into_inner);
@@ -158,13 +205,34 @@ async fn pump(
     link: Link,
     direction: Direction,
 ) {
-    let mut buffer = vec![0; 64 << 10];
-    loop {
-        let read = from.read(&mut buffer).await.unwrap_or(0);
-        let open = rules.wait_for(|rules| !rules.stalled.contains(&(link, direction))).await.is_ok();
-        if read == 0 || !open || to.write_all(&buffer[..read]).await.is_err() {
-            return;
+    let (pieces, mut in_flight) = mpsc::channel(PIECES_IN_FLIGHT);
+    let delays = rules.clone();
+    let receive = async move {
+        let mut buffer = vec![0; 64 << 10];
+        loop {
+            let read = from.read(&mut buffer).await.unwrap_or(0);
+            let delay = delays.borrow().delay(link);
+            let due = (!delay.is_zero()).then(|| Instant::now() + delay);
+            // An empty piece is the end of the connection.
+            if pieces.send((due, buffer[..read].to_vec())).await.is_err() || read == 0 {
+                return;
+            }
         }
+    };
+    let deliver = async move {
+        while let Some((due, piece)) = in_flight.recv().await {
+            if let Some(due) = due {
+                tokio::time::sleep_until(due).await;
+            }
+            let open = rules.wait_for(|rules| rules.passes(link, direction, piece.len())).await.is_ok();
+            if piece.is_empty() || !open || to.write_all(&piece).await.is_err() {
+                return;
+            }
+        }
+    };
+    tokio::select! {
+        () = deliver => {}
+        () = async { receive.await; std::future::pending().await } => {}
     }
 }
 
@@ -205,8 +273,6 @@ fn kernel_form(address: SocketAddr) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
     use crate::ports;
 

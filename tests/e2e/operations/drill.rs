@@ -151,6 +151,19 @@ async fn drills_of_the_leader_lose_no_write() {
 }
 
 #[tokio::test]
+async fn drill_of_a_slow_network_loses_no_write() {
+    let place = Workplace::new();
+    passed(&place, &[Drill::SlowNetwork]).await;
+    // Only the file of the run has its samples.
+    let mut paths = fs::read_dir(place.path("drills")).unwrap().map(|entry| entry.unwrap().path());
+    let file = paths.find(|path| path.extension().is_some_and(|kind| kind == "json")).unwrap();
+    let run: Value = serde_json::from_slice(&fs::read(file).unwrap()).unwrap();
+    let is_slow = |sample: &&Value| sample[2] == true && sample[1].as_f64() > Some(130.0);
+    let slow = run["drills"][0]["samples"].as_array().unwrap().iter().filter(is_slow).count();
+    assert!(slow >= 30, "only {slow} writes took a round trip");
+}
+
+#[tokio::test]
 async fn drills_of_lost_disks_and_seals_lose_no_write() {
     passed(&Workplace::new(), &[Drill::NodeLoss, Drill::HsmLoss, Drill::Restore]).await;
 }
@@ -161,6 +174,8 @@ async fn a_drill_above_its_limit_fails() {
     let output = place.run(&["-max-rto=50ms", "leader-kill"], "").await;
     assert!(output.code == 2 && output.stderr.contains("the limit is 0.05 s"), "{output:?}");
     assert!(place.pages()[0].contains("<b>FAILED</b>"));
+    let log = place.results().await[0]["log"].to_string();
+    assert!(log.contains("--- n3 ---") && log.contains("this node leads"), "{log}");
     // The results of an earlier release have no verdict.
     let old = json!({ "started": 1, "version": "0.0.1", "drills": [
         { "drill": "node-loss", "skipped": null, "without_writes_ms": 50, "lost_writes": 0, "samples": [] },

@@ -203,6 +203,7 @@ pub const COMMANDS: &[Command] = &[
                 \x20   leader-transfer   the leader hands over to another node\n\
                 \x20   node-loss         a standby loses its disk and is replaced\n\
                 \x20   partition         the leader cannot reach the other nodes\n\
+                \x20   slow-network      the leader is killed while a round trip takes 200 ms\n\
                 \x20   disk-full         the disk of the leader fills up (needs root)\n\
                 \x20   hsm-loss          the HSM is gone while a node restarts (needs SoftHSM)\n\
                 \x20   restore           all disks are lost, and a snapshot is restored\n\

@@ -146,11 +146,8 @@ fn section(drill: &Measurement) -> String {
         let _ = write!(html, "<ul>{items}</ul>");
     }
     if let Some(log) = &drill.log {
-        let _ = write!(
-            html,
-            "<details><summary>End of the node's log</summary><pre>{}</pre></details>",
-            escape(log)
-        );
+        let _ =
+            write!(html, "<details><summary>End of the log</summary><pre>{}</pre></details>", escape(log));
     }
     if let Some(snapshot) = &drill.snapshot {
         let (file, created, age) = (escape(&snapshot.file), escape(&snapshot.created), age(snapshot.age_s));
