@@ -409,6 +409,54 @@ async fn autopilot_removes_dead_members_and_ignores_clock_changes() {
     cluster.at(cluster.others(leader)[0]).kill();
     tokio::time::sleep(Duration::from_secs(65)).await; // the member must stay for this time
     assert_eq!(cluster.servers().await.unwrap().len(), 3);
+
+    // The leader is now older than every threshold. n5 is admitted, but never answers, because it
+    // cannot read a file that replication needs. Its silence counts from its join.
+    let n5 = cluster.node(cluster.new_node_config("n5").unwrap());
+    n5.start().await.unwrap();
+    std::fs::create_dir(n5.data_dir().join("log-reversion")).unwrap();
+    assert!(cluster.unseal(&n5).await.is_err());
+    let admitted = Instant::now();
+    while admitted.elapsed() < Duration::from_secs(3) {
+        let state =
+            cluster.at(leader).call("GET", "sys/storage/raft/autopilot/state", None).await.unwrap().data();
+        assert_eq!(state["servers"]["n5"]["node_status"], "alive", "{state}");
+        tokio::time::sleep(Duration::from_millis(200)).await; // the member must stay for this time
+    }
+    let _n6 = join_node(&cluster, "n6").await;
+    cluster.wait_for_voters(4, TIMEOUT).await.unwrap();
+}
+
+#[tokio::test]
+async fn reset_during_a_join_leaves_a_working_node() {
+    let cluster = Box::pin(crate::common::one_node().ready()).await.unwrap();
+    let node = cluster.node(cluster.new_node_config("n2").unwrap());
+    node.start().await.unwrap();
+    let reset = async {
+        // Replication starts within milliseconds after this line.
+        while !node.log().contains("this node's key on the cluster port") {
+            tokio::task::yield_now().await;
+        }
+        put(&node, "sys/unseal", &json!({ "reset": true })).await
+    };
+    wait::until("n2 to find the cluster", TIMEOUT, || async {
+        let status = node.seal_status().await.unwrap();
+        if status["initialized"] == true { Ok(()) } else { Err(status) }
+    })
+    .await
+    .unwrap();
+    // A reset waits for the answer to the last share, which comes after five seconds at the latest.
+    cluster.at(0).pause().unwrap();
+    for share in cluster.shares() {
+        assert_eq!(put(&node, "sys/unseal", &json!({ "key": share })).await.status, 200);
+    }
+    cluster.at(0).resume().unwrap();
+    tokio::time::timeout(TIMEOUT, reset).await.unwrap();
+
+    cluster.unseal_until_joined(&node).await.unwrap();
+    cluster.wait_for_voters(2, TIMEOUT).await.unwrap();
+    node.put("joined", &json!({})).await.unwrap();
+    assert!(!node.log().contains("panicked"), "{}", node.log());
 }
 
 #[tokio::test]

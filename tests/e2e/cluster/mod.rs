@@ -9,5 +9,6 @@ mod kills;
 mod leadership;
 mod linearizable;
 mod membership;
+mod network;
 mod restart;
 mod without_quorum;
