@@ -11,7 +11,7 @@ use crate::{
     hsm,
     load::{self, Plan, Target, Until},
     rates::{client_tls, fill},
-    report::{Goal, Report},
+    report::{Goal, Report, median},
     requests::{self, Kind},
     snapshot, usage,
 };
@@ -39,6 +39,9 @@ pub async fn all(args: &Args, report: &mut Report) -> Result<()> {
     }
     if args.wants("time/failover") {
         Box::pin(failover(args, report)).await?;
+    }
+    if args.wants_long("time/round-trips") {
+        Box::pin(round_trips(args, report)).await?;
     }
     if args.wants("time/transfer") {
         Box::pin(transfer(args, report)).await?;
@@ -116,6 +119,52 @@ async fn start(args: &Args, report: &mut Report) -> Result<()> {
         times.push(begun.elapsed());
     }
     report_durations("time/start", "three files to three voters that serve", times, 3.0, None, report)
+}
+
+/// Measures writes, reads and failovers of one client while the network between the nodes is slow.
+async fn round_trips(args: &Args, report: &mut Report) -> Result<()> {
+    let cluster = Box::pin(Builder::new(&args.binary, 3).with_net().ready()).await?;
+    // A new leader needs more round trips to find the end of a follower's log if the log is long.
+    fill(&cluster, cluster.leader().await?, 0..10_000).await?;
+    for round_trip_ms in [1, 50, 200] {
+        cluster.net().delay(&[0, 1, 2], Duration::from_millis(round_trip_ms));
+        let mut times_ms: [Vec<f64>; 4] = Default::default();
+        for kill in 0..if args.quick { 3 } else { 9 } {
+            let leader = cluster.leader().await?;
+            let (standby, data) = (cluster.at(cluster.others(leader)[kill % 2]), json!({ "number": kill }));
+            standby.put("round-trip", &data).await?;
+            times_ms[0].push(took_ms(cluster.at(leader).put("round-trip", &data)).await?);
+            times_ms[1].push(took_ms(standby.put("round-trip", &data)).await?);
+            times_ms[2].push(took_ms(standby.get("round-trip")).await?);
+            cluster.at(leader).kill();
+            times_ms[3]
+                .push(took_ms(cluster.wait_writable(cluster.others(leader)[kill % 2], WAIT_TIMEOUT)).await?);
+            Box::pin(cluster.start_and_unseal(leader)).await?;
+            cluster.at(leader).get("round-trip").await?;
+        }
+        let worst = times_ms[3].iter().copied().fold(0.0, f64::max);
+        let [write, forwarded, read, failover] = times_ms.map(median);
+        report.result(
+            &format!("time/round-trips/{round_trip_ms}ms"),
+            &format!(
+                "write {write:.0} ms, through a standby {forwarded:.0} ms; read on a standby {read:.0} ms; failover \
+                 {failover:.0} ms, at most {worst:.0} ms"
+            ),
+            &json!({
+                "write_ms": write, "forwarded_write_ms": forwarded, "standby_read_ms": read,
+                "failover_ms": failover, "worst_failover_ms": worst,
+            }),
+            &[],
+        )?;
+    }
+    Ok(())
+}
+
+/// Returns the duration of a request in milliseconds.
+async fn took_ms<T>(request: impl Future<Output = keystead_drill::Result<T>>) -> Result<f64> {
+    let begun = Instant::now();
+    request.await?;
+    Ok(begun.elapsed().as_secs_f64() * 1_000.0)
 }
 
 /// Kills leaders under load. Every acknowledged write must exist on all nodes.
