@@ -12,6 +12,14 @@ groups:
       - alert: ServerStoppedItself
         expr: keystead_node_fenced == 1
         annotations: { summary: "{{ $labels.instance }} found a fault and stopped serving. For the remedy, run there: setup-ha.sh status" }
+      - alert: ServerCannotServe
+        expr: keystead_node_healthy == 0 and on(instance) vault_core_unsealed == 1
+        for: 1m
+        annotations: { summary: "{{ $labels.instance }} is unsealed, but cannot serve requests. For the cause, run there: setup-ha.sh status" }
+      - alert: NetworkSlow
+        expr: keystead_cluster_network_slow == 1
+        for: 5m
+        annotations: { summary: "The round trip from {{ $labels.instance }} to another server is near its limit. For the remedy, run there: setup-ha.sh status" }
       - alert: NoLeader
         expr: max(vault_core_active) == 0
         for: 1m

@@ -15,6 +15,10 @@ tests:
       - { series: 'vault_core_unsealed{instance="c"}', values: 1 0x9 }
       - { series: 'vault_core_unsealed{instance="e"}', values: 1 0x9 }
       - { series: 'keystead_node_fenced{instance="e"}', values: _ 1x9 }
+      - { series: 'keystead_node_healthy{instance="a"}', values: 1 1 0x8 }
+      - { series: 'keystead_node_healthy{instance="c"}', values: 0x10 }
+      - { series: 'keystead_cluster_network_slow{instance="a"}', values: 1x10 }
+      - { series: 'keystead_cluster_network_slow{instance="c"}', values: 0x10 }
       # b was the leader before a.
       - { series: 'vault_core_active{instance="a"}', values: 0 1x9 }
       - { series: 'vault_core_active{instance="c"}', values: 0x10 }
@@ -51,6 +55,18 @@ tests:
         exp_alerts:
           - exp_labels: { instance: e }
             exp_annotations: { summary: "e found a fault and stopped serving. For the remedy, run there: setup-ha.sh status" }
+      - { eval_time: 2m, alertname: ServerCannotServe }
+      - eval_time: 4m
+        alertname: ServerCannotServe
+        exp_alerts:
+          - exp_labels: { instance: a }
+            exp_annotations: { summary: "a is unsealed, but cannot serve requests. For the cause, run there: setup-ha.sh status" }
+      - { eval_time: 4m, alertname: NetworkSlow }
+      - eval_time: 6m
+        alertname: NetworkSlow
+        exp_alerts:
+          - exp_labels: { instance: a }
+            exp_annotations: { summary: "The round trip from a to another server is near its limit. For the remedy, run there: setup-ha.sh status" }
       - { eval_time: 3m, alertname: NoLeader }
       - { eval_time: 5m, alertname: NoFailureTolerance }
       - eval_time: 7m
