@@ -28,7 +28,11 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const SEALED_INTERVAL: Duration = Duration::from_millis(20);
 /// Size of a probe and of its answer after a failure, in bytes. It needs more than a jumbo frame, so a
 /// network that loses large packets does not pass.
-const LARGE_PROBE_BYTES: usize = 16 << 10;
+pub(super) const LARGE_PROBE_BYTES: usize = 16 << 10;
+
+/// Time after a failed read probe in which the next one may prove that this node is not cut off.
+/// A probe also fails if the process was paused.
+const SECOND_CHANCE: Duration = Duration::from_millis(1_200);
 
 /// Why a node cannot serve.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -66,6 +70,8 @@ struct LastReads {
     answered: Duration,
     /// This node also had all its entries. The number is the cluster time in milliseconds.
     confirmed: Option<(Duration, u64)>,
+    /// When the first probe without an answer ended, if none has had one since.
+    failed: Option<Duration>,
 }
 
 impl NodeHealth {
@@ -80,15 +86,17 @@ impl NodeHealth {
         *failure = fault.map(|fault| (fault, failure.map_or(began, |(_, since)| since)));
     }
 
-    /// Records how far a read probe came that began at the uptime `began`.
-    fn record_read(&self, result: &Result<ReadBarrier, ReadError>, began: Duration) {
+    /// Records how far a read probe came that ran between two uptimes.
+    fn record_read(&self, result: &Result<ReadBarrier, ReadError>, began: Duration, ended: Duration) {
         let mut last = self.last_reads.lock();
         match result {
             Ok(barrier) => {
-                *last = LastReads { answered: began, confirmed: Some((began, barrier.cluster_time_ms)) }
+                let confirmed = Some((began, barrier.cluster_time_ms));
+                *last = LastReads { answered: began, confirmed, failed: None };
             }
-            Err(ReadError::Behind) => last.answered = began,
-            Err(_) => {}
+            Err(ReadError::Behind) => (last.answered, last.failed) = (began, None),
+            Err(ReadError::Sealed) => *last = LastReads::default(),
+            Err(_) => last.failed = last.failed.or(Some(ended)),
         }
     }
 
@@ -99,12 +107,12 @@ impl NodeHealth {
 
     /// See [`Consensus::cut_off`](crate::Consensus::cut_off). Only a node with a failure calls `uptime`.
     pub(crate) fn cut_off(&self, uptime: impl FnOnce() -> Duration) -> Option<CutOff> {
-        self.failures.lock()[Check::Read as usize].filter(|(fault, _)| *fault != Fault::Behind)?;
-        let (last, now) = (self.last_reads.lock(), uptime());
+        let last = self.last_reads.lock();
+        let (failed, now) = (last.failed?, uptime());
         let (confirmed, time_ms) = last.confirmed?;
         let age = now.saturating_sub(confirmed);
         let cluster_time_ms = time_ms.saturating_add(age.as_millis() as u64);
-        (now.saturating_sub(last.answered) >= self.timeouts.stall())
+        (now >= last.answered + self.timeouts.stall() && now >= failed + SECOND_CHANCE)
             .then_some(CutOff { age, cluster_time_ms })
     }
 
@@ -127,7 +135,7 @@ pub(crate) async fn probe_reads(view: ClusterView, read_index: ReadIndex) {
     loop {
         let (began, began_uptime) = (Instant::now(), uptime());
         let result = read_index.barrier().await;
-        view.local_status.health.record_read(&result, began_uptime);
+        view.local_status.health.record_read(&result, began_uptime, uptime());
         let fault = match result {
             Ok(_) | Err(ReadError::Sealed) => None,
             // A full disk stores no entries. The leader serves the reads of such a node.
@@ -187,15 +195,24 @@ mod tests {
         let (health, seconds) = (NodeHealth::new(Timeouts::default()), Duration::from_secs);
         let cut_off =
             |at| health.cut_off(|| seconds(at)).map(|found| (found.age.as_secs(), found.cluster_time_ms));
-        health.record(Check::Read, Some(Fault::NoAnswer), Instant::now());
-        assert_eq!(cut_off(100), None, "after a restart");
-        health.record_read(&Ok(ReadBarrier::for_tests(1, 7_000)), seconds(100));
+        let probe = |result, at| health.record_read(&result, seconds(at), seconds(at));
+        let (confirmed, no_leader) = (|| Ok(ReadBarrier::for_tests(1, 7_000)), || Err(ReadError::NoLeader));
+        probe(no_leader(), 1);
+        assert_eq!(cut_off(99), None, "after a restart");
+        probe(confirmed(), 100);
+        probe(no_leader(), 101);
         assert_eq!(cut_off(104), None, "during an election");
-        health.record_read(&Err(ReadError::Behind), seconds(160));
-        assert_eq!(cut_off(161), None, "the leader serves for a node that lags");
+        probe(Err(ReadError::Behind), 160);
+        assert_eq!(cut_off(167), None, "the leader serves for a node that lags");
+        probe(no_leader(), 168);
+        assert_eq!(cut_off(169), None, "after a pause of the process");
         assert_eq!(cut_off(170), Some((70, 77_000)));
         health.forget_confirmed_state();
         assert_eq!(cut_off(170), None, "after a refusal");
+        probe(confirmed(), 200);
+        probe(Err(ReadError::Sealed), 201);
+        probe(no_leader(), 202);
+        assert_eq!(cut_off(210), None, "after a seal");
     }
 
     #[test]

@@ -39,7 +39,9 @@ impl Core {
     /// Returns for how much longer this node serves reads without a quorum; `None` if it does not.
     pub(in crate::core) fn time_left_without_quorum(&self) -> Option<Duration> {
         let (cut_off, config) = self.reads_without_quorum()?;
-        Some(Duration::from_secs(config.max_age_s).saturating_sub(cut_off.age))
+        let table = self.cached_record(&self.mounts).ok()??;
+        let has_mount = table.secrets_engines().any(|mount| config.mounts.contains(&mount.id));
+        has_mount.then(|| Duration::from_secs(config.max_age_s).saturating_sub(cut_off.age))
     }
 
     /// Returns the state of this node if it has no quorum, and may serve the request nevertheless.

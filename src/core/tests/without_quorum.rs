@@ -84,7 +84,7 @@ async fn only_reads_of_named_mounts_are_served() {
     let decrypted = logical(decrypted.unwrap());
     assert_eq!(decrypted.data.unwrap()["plaintext"], INPUT);
     assert!(
-        decrypted.warnings[0].contains("no quorum") && decrypted.warnings[0].contains("1 m"),
+        decrypted.warnings[0].contains("no quorum") && decrypted.warnings[0].contains("60 s"),
         "{:?}",
         decrypted.warnings
     );
@@ -157,12 +157,19 @@ async fn the_setting_limits_time_and_follows_its_mounts() {
         json!({ "enabled": true, "max_age": 600, "mounts": ["moved/", "transit/"] })
     );
 
-    for (mounts, max_age) in
-        [("moved", "61m"), ("moved", "0"), ("", "1m"), ("none", "1m"), ("cubbyhole", "1m"), ("moved/a", "1m")]
-    {
+    for (mounts, max_age) in [
+        ("moved", "61m"),
+        ("moved", "9s"),
+        ("", "1m"),
+        ("none", "1m"),
+        ("cubbyhole", "1m"),
+        ("moved/a", "1m"),
+    ] {
         let refused = admin.write(CONFIG, json!({ "mounts": mounts, "max_age": max_age })).await;
         assert!(matches!(refused, Err(ApiError::Invalid(_))), "{mounts} {max_age}");
     }
+    let off = admin.write(CONFIG, json!({ "mounts": "moved", "max_age": "1m", "enabled": false })).await;
+    assert!(matches!(off, Err(ApiError::Invalid(_))));
     admin.call(Delete, CONFIG, json!({})).await.unwrap();
     assert!(!is_served("moved/data/a").await);
     assert_eq!(leader.data(CONFIG).await["enabled"], false);

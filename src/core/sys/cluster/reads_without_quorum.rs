@@ -2,6 +2,8 @@
 //!
 //! `pipeline::without_quorum` applies the setting.
 
+use std::ops::RangeInclusive;
+
 use schemars::JsonSchema;
 use serde::Deserialize;
 
@@ -23,8 +25,8 @@ use crate::{
 };
 
 const PATH: &str = "sys/config/reads-without-quorum";
-/// Largest `max_age`, in seconds.
-const MAX_AGE_S: u64 = 3_600;
+/// Range of `max_age`, in seconds. A node needs five seconds to find that it has no quorum.
+const MAX_AGE_S: RangeInclusive<u64> = 10..=3_600;
 
 /// The endpoint `sys/config/reads-without-quorum`.
 pub(in crate::core) fn routes() -> Vec<Route> {
@@ -40,8 +42,10 @@ pub(in crate::core) fn routes() -> Vec<Route> {
 struct ConfigFields {
     /// Paths of the KV and transit mounts that a node without a quorum may read. They replace the present ones.
     mounts: Vec<String>,
-    /// Time for which such a node serves them, at most one hour. A revocation can take as long to act there.
+    /// Time for which such a node serves them, from ten seconds to one hour. A revocation can take as long to act there.
     max_age: Option<Ttl>,
+    /// Must be true, if it is given. To turn the setting off, delete it.
+    enabled: Option<bool>,
 }
 
 fn read_config(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> HandlerResult {
@@ -60,9 +64,9 @@ fn read_config(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> HandlerRe
 
 fn write_config(call: &Call<'_>, fields: ConfigFields, txn: &mut Transaction) -> HandlerResult {
     let max_age_s = fields.max_age.map_or(0, |ttl| ttl.0);
-    if fields.mounts.is_empty() || !(1..=MAX_AGE_S).contains(&max_age_s) {
+    if fields.mounts.is_empty() || fields.enabled == Some(false) || !MAX_AGE_S.contains(&max_age_s) {
         return Err(ApiError::invalid(format!(
-            "give mounts, and a max_age between 1s and 1h; to allow no reads without a quorum, delete {PATH}"
+            "give mounts, and a max_age between 10s and 1h; to allow no reads without a quorum, delete {PATH}"
         )));
     }
     let table = call.core.mounts.table(&call.unsealed.barrier, txn)?;
