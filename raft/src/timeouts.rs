@@ -38,6 +38,11 @@ impl Timeouts {
         Self::new(round_trip.div_duration_f64(COMFORTABLE_ROUND_TRIP).ceil() as u32)
     }
 
+    /// Returns the time after which a voter with any multiplier has started an election.
+    pub(crate) fn slowest_election() -> Duration {
+        Self::new(MAX_MULTIPLIER).lease() * 2 + Duration::from_secs(1)
+    }
+
     /// Returns the `performance_multiplier`.
     pub fn multiplier(self) -> u32 {
         self.multiplier

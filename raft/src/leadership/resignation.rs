@@ -6,6 +6,8 @@
 
 use std::time::{Duration, Instant};
 
+use crate::timeouts::Timeouts;
+
 /// Minimum time between two resignations of a node. The fault may be one that every leader has.
 const MIN_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -31,7 +33,7 @@ impl Resignation {
     /// Returns the next step of a leader that has been stalled for `stalled_for`.
     ///
     /// `others_can_elect` says that the other voters that answer and have disk space are a majority.
-    /// `limit` is the time for which a stall may last, and for which the others get to elect.
+    /// `limit` is the time for which a stall may last.
     pub(super) fn step(
         &mut self,
         stalled_for: Duration,
@@ -42,7 +44,9 @@ impl Resignation {
         self.electable_since = self.electable_since.or(Some(now)).filter(|_| others_can_elect);
         let has_passed = |since: Instant, time| now.saturating_duration_since(since) >= time;
         if self.is_active {
-            self.is_active = self.last.is_some_and(|last| !has_passed(last, limit));
+            // The others may have a higher multiplier than this node.
+            let silence = limit.max(Timeouts::slowest_election());
+            self.is_active = self.last.is_some_and(|last| !has_passed(last, silence));
             return (!self.is_active).then_some(Step::Resume);
         }
         // Voters that have just returned get the same time to acknowledge the entries.
@@ -79,7 +83,7 @@ mod tests {
     fn stalled_leader_resigns_at_most_once_a_minute() {
         assert_eq!(
             steps(10, 0),
-            [(15, Step::Resign), (20, Step::Resume), (75, Step::Resign), (80, Step::Resume)]
+            [(15, Step::Resign), (28, Step::Resume), (75, Step::Resign), (88, Step::Resume)]
         );
         assert_eq!(steps(100, 0), []);
     }
