@@ -7,6 +7,7 @@
 use std::io;
 
 use bytes::{BufMut, Bytes, BytesMut};
+use keystead_limits::LogRateLimiter;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 /// Version of the frame format on the cluster port.
@@ -115,6 +116,14 @@ pub async fn read<R: AsyncRead + Unpin>(reader: &mut R, limit: usize) -> io::Res
     reader.read_exact(&mut header[first..]).await?;
     let [version, kind, f0, f1, l0, l1, l2, l3, stream @ ..] = header;
     if version != VERSION {
+        static LOG_LIMIT: LogRateLimiter = LogRateLimiter::new();
+        if let Some(times) = LOG_LIMIT.check() {
+            tracing::warn!(
+                version,
+                times,
+                "another node has a build with another message format, and is refused: start all nodes with the same build"
+            );
+        }
         return Err(invalid(format!("frame version {version}, this node speaks {VERSION}")));
     }
     let kind = Kind::from_u8(kind).ok_or_else(|| invalid(format!("unknown frame kind {kind}")))?;
