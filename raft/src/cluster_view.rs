@@ -104,6 +104,12 @@ impl ClusterView {
         self.started.elapsed() >= Timeouts::default().lease() && !self.local_status.reversion.is_pending()
     }
 
+    /// Returns whether the log of this node ends before an entry that is known to be committed.
+    pub(crate) fn lacks_committed_entries(&self) -> bool {
+        let last_index = self.raft.metrics().borrow_watched().last_log_index;
+        last_index < self.local_status.reversion.committed().map(|entry| entry.index)
+    }
+
     /// Returns whether a Raft id is that of this node.
     pub(crate) fn is_local(&self, raft_id: u64) -> bool {
         raft_id == self.local_node.raft_id

@@ -372,6 +372,7 @@ async fn start(config: ReplicaConfig, requests: runtime::Handle) -> Result<Repli
     let contact = Arc::new(LeaderContact::default());
     let server = Arc::new(Server {
         view: view.clone(),
+        pool: pool.clone(),
         tls: tls.clone(),
         state: state.clone(),
         application: application.clone(),

@@ -4,6 +4,7 @@
 //! leader also watches whether the log advances ([`progress`]). [`members`] makes one verdict of
 //! both, which autopilot, the failure tolerance, [`safe_to_stop`] and the [`warnings`] share.
 
+pub(crate) mod links;
 pub(crate) mod members;
 pub(crate) mod probe;
 pub(crate) mod progress;

@@ -3,7 +3,12 @@
 
 use std::time::{Duration, Instant};
 
-use super::members::{Limits, MemberFacts, Problem, counts_for_quorum};
+use futures_util::future::join_all;
+
+use super::{
+    links,
+    members::{Limits, MemberFacts, Problem, counts_for_quorum},
+};
 use crate::{
     cluster_view::ClusterView,
     leadership::node_status::NodeStatus,
@@ -40,6 +45,7 @@ pub struct StopSafety {
 /// A voter that remains when the member stops.
 #[derive(Debug, Clone)]
 struct OtherVoter {
+    raft_id: u64,
     node_id: String,
     node_status: NodeStatus,
     problem: Option<Problem>,
@@ -103,7 +109,7 @@ fn no_server(available: &[&OtherVoter]) -> Option<String> {
         why.push(format!("clients refuse the certificates of {}; replace one first", refused.join(", ")));
     }
     if available.is_empty() {
-        why.push("there is no other voter".to_owned());
+        why.push("no other voter is available".to_owned());
     }
     Some(format!("no node would be left to serve requests: {}", why.join("; ")))
 }
@@ -142,6 +148,14 @@ fn decide(node_id: &str, is_voter: bool, own: NodeStatus, others: &[OtherVoter])
     if is_voter {
         safety.reasons.extend(no_server(&available));
     }
+    if own.leads
+        && !others.is_empty()
+        && others.iter().all(|voter| voter.problem == Some(Problem::CannotServe))
+    {
+        safety.reasons.push(format!(
+            "only the leader {node_id} can serve, so the fault may be there; try `keystead operator step-down` first"
+        ));
+    }
     // A rolling restart would otherwise end with every node sealed.
     let unsealed = available.iter().filter(|voter| !voter.node_status.sealed).count();
     if safety.reasons.is_empty() && is_voter && !own.sealed && (1..quorum).contains(&unsealed) {
@@ -163,6 +177,7 @@ fn other_voters(view: &ClusterView, without: u64) -> Vec<OtherVoter> {
     let limits = Limits { silent: AVAILABLE, stuck: view.timeouts.lease(), ..Limits::of_autopilot(view) };
     let voters = view.raft.voter_ids().filter(|id| *id != without);
     let voter = |id: u64| OtherVoter {
+        raft_id: id,
         node_id: directory.node_id_of(id),
         node_status: view.node_status(id),
         problem: MemberFacts::of(view, id).problem(limits),
@@ -210,7 +225,43 @@ impl Replica {
                 .push(format!("{node_id} did not test its seals and its configuration ({error}); try again")),
             _ => {}
         }
+        if safety.reasons.is_empty() && view.raft.voter_ids().any(|voter| voter == id) {
+            safety.reasons.extend(self.broken_links(id).await);
+        }
         Some(safety)
+    }
+
+    /// Returns why no leader could replicate to a quorum without the voter `without`; `None` if one can.
+    async fn broken_links(&self, without: u64) -> Option<String> {
+        let view = &self.view;
+        let mut others = other_voters(view, without);
+        let quorum = others.len().div_ceil(2) + 1;
+        others.retain(|voter| counts_for_quorum(voter.problem));
+        // This node remains the leader, unless it is the one that stops.
+        let may_lead = |voter: &&OtherVoter| {
+            view.is_local(voter.raft_id) || (view.is_local(without) && !voter.node_status.sealed)
+        };
+        let leaders: Vec<&OtherVoter> = others.iter().filter(may_lead).collect();
+        let tests = leaders.iter().map(|leader| links::test_on(view, &self.pool, leader.raft_id));
+        let results = join_all(tests.collect::<Vec<_>>()).await;
+        let mut broken = Vec::new();
+        for (leader, reached) in leaders.iter().zip(results) {
+            let is_missed = |id: u64| id != leader.raft_id && !reached.contains(&id);
+            let missed: Vec<&str> = others
+                .iter()
+                .filter(|voter| is_missed(voter.raft_id))
+                .map(|voter| voter.node_id.as_str())
+                .collect();
+            if others.len() - missed.len() >= quorum {
+                return None;
+            }
+            broken.push(format!("{} gets no answer from {}", leader.node_id, missed.join(", ")));
+        }
+        Some(format!(
+            "the remaining voters failed a test with large messages: {}; check the firewall between them, and that \
+             large packets pass (MTU)",
+            broken.join("; ")
+        ))
     }
 
     /// Lets a member test what it needs for a restart. Its status then shows the result.
@@ -269,7 +320,7 @@ mod tests {
         let log = Some(LogFacts { behind, ..LogFacts::default() });
         let facts = MemberFacts { silent: Duration::from_secs(silent_s), status: node_status, log };
         let problem = facts.problem(Limits { silent: AVAILABLE, stuck: AVAILABLE, behind: 1_000 });
-        OtherVoter { node_id: node_id.into(), node_status, problem }
+        OtherVoter { raft_id: 0, node_id: node_id.into(), node_status, problem }
     }
 
     fn fine(node_id: &str) -> OtherVoter {
@@ -349,6 +400,15 @@ mod tests {
     fn no_voter_of_one_or_two_may_stop() {
         assert!(reasons(&[]).contains("0 of 1 voters would remain"));
         assert!(reasons(&[fine("n2")]).contains("1 of 2 voters would remain"));
+    }
+
+    #[test]
+    fn leader_whose_standbys_cannot_serve_should_step_down() {
+        let failing =
+            |node_id| other(node_id, 0, Some(0), NodeStatus { cannot_serve: true, ..NodeStatus::default() });
+        let leads = NodeStatus { leads: true, ..NodeStatus::default() };
+        let reasons = decide("n1", true, leads, &[failing("n2"), failing("n3")]).reasons.join(" | ");
+        assert!(reasons.contains("step-down") && !reasons.contains("there is no other voter"), "{reasons}");
     }
 
     #[test]

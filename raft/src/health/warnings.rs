@@ -231,6 +231,10 @@ impl MemberWarnings {
             );
         }
         match self.cannot_serve() {
+            true if view.lacks_committed_entries() => {
+                "This node lacks committed log entries, and no voter that has them was elected. Start the other voters, \
+                 and check that all nodes can connect to each other's cluster ports."
+            }
             true => {
                 "This node knows no leader, although a majority answers. Check that all nodes can connect to \
                      each other's cluster ports."

@@ -386,7 +386,7 @@ impl LeadershipMonitor {
             true => view.raft.server_metrics().borrow_watched().state.is_follower(),
             false => timer.is_due(now, should_lead),
         };
-        if leads || !is_due || status.reversion.is_pending() {
+        if leads || !is_due || status.reversion.is_pending() || view.lacks_committed_entries() {
             return;
         }
         timer.record_election(now);

@@ -6,6 +6,10 @@
 //!
 //! Each heartbeat names the last entry that the member has acknowledged, and the leader's last index.
 //! A conflict with a heartbeat therefore tells both nodes.
+//!
+//! A new leader does not know what a member acknowledged to an earlier one. But its heartbeats name the
+//! last committed entry, and a node helps to elect no candidate that lacks it. That changes no election
+//! while all nodes have kept their logs: such a candidate cannot win (Raft paper, section 5.4.1).
 
 use std::{
     io::ErrorKind,
@@ -33,6 +37,8 @@ pub(crate) struct LogReversion {
     path: PathBuf,
     owner: Owner,
     required: Mutex<Option<EntryId>>,
+    /// The last committed entry that a leader has named since this node started.
+    committed: Mutex<Option<RaftLogId>>,
     /// Held while the file changes. Readers of `required` must not wait for the disk.
     file: Mutex<()>,
 }
@@ -52,12 +58,29 @@ impl LogReversion {
             Err(error) if error.kind() == ErrorKind::NotFound => None,
             Err(source) => return Err(IdentityError::Read { path, source }),
         };
-        Ok(Self { path, owner, required: Mutex::new(required), file: Mutex::default() })
+        Ok(Self {
+            path,
+            owner,
+            required: Mutex::new(required),
+            committed: Mutex::default(),
+            file: Mutex::default(),
+        })
     }
 
     /// Returns whether this node must neither vote nor become a candidate.
     pub(crate) fn is_pending(&self) -> bool {
         self.required.lock().is_some()
+    }
+
+    /// Records the last committed entry that a leader names.
+    pub(crate) fn record_committed(&self, entry: Option<RaftLogId>) {
+        let mut committed = self.committed.lock();
+        *committed = entry.max(*committed);
+    }
+
+    /// Returns the last committed entry that a leader has named. The next leader must have it.
+    pub(crate) fn committed(&self) -> Option<RaftLogId> {
+        *self.committed.lock()
     }
 
     /// Durably records that this node needs the leader's entry with this term and index. It blocks.

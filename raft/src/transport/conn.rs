@@ -55,7 +55,7 @@ pub enum Method {
     Forward = 9,
     /// Requests the index for a linearizable read.
     ReadIndex = 10,
-    /// Requests free disk space, flushed index and wall clock.
+    /// Requests free disk space, flushed index and wall clock. The body is ignored.
     Ping = 11,
     /// Tests whether the leader could run a forwarded request. The answer repeats the body.
     Probe = 12,
@@ -71,6 +71,8 @@ pub enum Method {
     OfferKey = 17,
     /// Asks a member to test what it needs for a restart. The flags of the reply hold the result.
     CheckRestartReadiness = 18,
+    /// Requests the Raft ids of the voters to which a member can send large messages.
+    TestLinks = 19,
 }
 
 impl Method {
@@ -95,6 +97,7 @@ impl Method {
             16 => Self::Certify,
             17 => Self::OfferKey,
             18 => Self::CheckRestartReadiness,
+            19 => Self::TestLinks,
             _ => return None,
         })
     }
@@ -109,6 +112,7 @@ impl Method {
                 | Self::RootKey
                 | Self::Certify
                 | Self::CheckRestartReadiness
+                | Self::TestLinks
         )
     }
 }

@@ -38,6 +38,7 @@ use super::{
     frame::{self, Frame, Kind},
     handshake::{Hello, Refusal},
     incoming::Connections,
+    pool::Pool,
     wire,
 };
 use crate::{
@@ -45,7 +46,7 @@ use crate::{
     clock::wall_ms,
     cluster_view::ClusterView,
     codec,
-    health::probe::Fault,
+    health::{links, probe::Fault},
     keys::{
         root_key_proof::{self, End, KeyHashes},
         root_key_transport::OfferedKeys,
@@ -80,6 +81,8 @@ pub(crate) const UNKNOWN_METHOD: &str = "unknown method";
 pub(crate) struct Server {
     /// Read-only view of the cluster.
     pub view: ClusterView,
+    /// Connections to the other nodes.
+    pub pool: Arc<Pool>,
     /// TLS configuration.
     pub tls: Arc<ClusterTls>,
     /// Replicated state.
@@ -450,6 +453,7 @@ impl Server {
                     _ => Ok(body),
                 }
             }
+            Method::TestLinks => Ok(links::encode(&links::test(&self.view, &self.pool).await)),
             Method::Vote => self.vote(body, false).await,
             Method::PreVote => self.vote(body, true).await,
             Method::TransferLeader => self.transfer_leader(body).await,
@@ -494,7 +498,7 @@ impl Server {
 
     async fn vote(&self, body: Bytes, is_pre_vote: bool) -> Result<Bytes, String> {
         let request: VoteRequest<TypeConfig> = wire::decode_vote_request(body).map_err(|e| e.to_string())?;
-        if !self.view.may_vote() {
+        if !self.view.may_vote() || request.last_log_id < self.view.local_status.reversion.committed() {
             let (vote, last) = {
                 let metrics = self.view.raft.metrics();
                 let metrics = metrics.borrow_watched();
@@ -525,13 +529,17 @@ impl Server {
     async fn heartbeat(&self, caller: &Caller, body: Bytes) -> Result<Bytes, String> {
         let (request, last_index) = wire::decode_heartbeat(body).map_err(|e| e.to_string())?;
         self.check_append(&request)?;
-        let leaders_last_entry = (request.vote.leader_id.term, last_index);
+        let (leaders_last_entry, committed) =
+            ((request.vote.leader_id.term, last_index), request.leader_commit);
         let input = futures_util::stream::iter([request]);
         let mut answers = std::pin::pin!(self.view.raft.stream_append(input));
         match answers.next().await {
             Some(Ok(answer)) => {
                 match answer {
-                    Ok(_) => self.contact.record(caller.hello.raft_id),
+                    Ok(_) => {
+                        self.contact.record(caller.hello.raft_id);
+                        self.view.local_status.reversion.record_committed(committed);
+                    }
                     // A heartbeat names an entry that this node has acknowledged.
                     Err(StreamAppendError::Conflict(_)) => {
                         let status = self.view.local_status.clone();

@@ -245,3 +245,38 @@ async fn follower_with_an_old_disk_image_does_not_vote_until_it_has_caught_up() 
     wait_for_tolerance(&cluster, good, 1).await;
     assert_eq!(node.get("lost").await.unwrap(), Some(large_secret()));
 }
+
+#[tokio::test]
+async fn old_disk_image_that_met_no_leader_does_not_undo_a_known_commit() {
+    let (cluster, [leader, behind, old]) = start().await;
+    cluster.net().lose_large_packets(leader, behind, MAX_BYTES);
+    Box::pin(return_to_old_image(&cluster, old)).await;
+    // The node that lags has no large entry, but the heartbeats have named the commit.
+    wait_for_warning(cluster.at(behind), "do not arrive here").await;
+    cluster.at(leader).kill();
+    cluster.start_and_unseal(old).await.unwrap();
+    wait_for_warning(cluster.at(behind), "lacks committed log entries").await;
+    assert!(cluster.leader_among(&[behind, old], Duration::from_secs(3)).await.is_err());
+
+    cluster.net().heal();
+    cluster.start_and_unseal(leader).await.unwrap();
+    wait_for_tolerance(&cluster, leader, 1).await;
+    assert_eq!(cluster.at(old).get("lost").await.unwrap(), Some(large_secret()));
+}
+
+#[tokio::test]
+async fn safe_to_stop_tests_the_links_that_an_idle_cluster_does_not_use() {
+    let (cluster, [leader, one, other]) = start().await;
+    assert_eq!(reasons_against_stop(&cluster, leader, leader).await, "[]");
+    cluster.net().lose_large_packets(leader, other, MAX_BYTES);
+    let reasons = reasons_against_stop(&cluster, leader, one).await;
+    assert!(reasons.contains(&cluster.at(other).name()) && reasons.contains("MTU"), "{reasons}");
+    assert_eq!(reasons_against_stop(&cluster, leader, other).await, "[]");
+
+    cluster.net().heal();
+    for (from, to) in [(one, other), (other, one)] {
+        cluster.net().lose_large_packets(from, to, MAX_BYTES);
+    }
+    let reasons = reasons_against_stop(&cluster, leader, leader).await;
+    assert!(reasons.contains("failed a test with large messages"), "{reasons}");
+}
