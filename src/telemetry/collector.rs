@@ -86,6 +86,8 @@ impl Collector {
         }
         metrics::gauge!("vault_core_performance_standby").set(0.0);
         metrics::counter!("vault_audit_log_request_failure").absolute(0);
+        metrics::counter!("keystead_raft_resignations_total").absolute(0);
+        metrics::counter!("keystead_raft_log_reversions_total").absolute(0);
         let failed = |error: io::Error| format!("a thread for metrics does not start: {error}");
         start_upkeep(Arc::clone(&collector)).map_err(failed)?;
         push::start(&collector, config).map_err(failed)?;

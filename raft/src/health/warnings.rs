@@ -32,13 +32,13 @@ const LOG_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum Topic {
     NoQuorum,
+    SlowNetwork,
     CannotServe,
     Silent(String),
     DiskFull(String),
     Unhealthy(String),
     Clock(String),
     ClusterTime,
-    SlowNetwork,
 }
 
 impl Topic {
@@ -185,6 +185,14 @@ impl MemberWarnings {
     /// Explains why this node cannot serve, although a majority of the voters answers.
     fn cause(&self) -> String {
         let view = &self.view;
+        let is_too_far = |id: u64| {
+            view.peers.status(id).and_then(|peer| peer.steady_round_trip())
+                > Some(view.timeouts.max_round_trip())
+        };
+        let voters: Vec<u64> = view.raft.voter_ids().collect();
+        if voters.iter().filter(|id| !is_too_far(**id)).count() <= voters.len() / 2 {
+            return "The round trip to a majority of the voters is above the limit.".into();
+        }
         let health = &view.local_status.health;
         let leader = if view.raft.is_leader() { Some(view.local_node.raft_id) } else { view.leader() };
         let Some(leader) = leader else { return self.why_no_election() };

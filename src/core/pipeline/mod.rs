@@ -108,7 +108,7 @@ impl Core {
             body.set_mount_type(&self.mount_type(&path, &route, body));
         }
         let result = result.map_err(|error| match error {
-            ApiError::NoLeader | ApiError::LeaderOnly => ApiError::NoLeaderBecause(self.node.why_no_leader()),
+            ApiError::NoLeader | ApiError::LeaderOnly => ApiError::NoLeaderBecause(self.why_no_leader()),
             error => error,
         });
         let completion = RequestCompletion {

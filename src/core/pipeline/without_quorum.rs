@@ -44,6 +44,18 @@ impl Core {
         has_mount.then(|| Duration::from_secs(config.max_age_s).saturating_sub(cut_off.age))
     }
 
+    /// Explains why a request needs a leader, and why there is none.
+    pub(super) fn why_no_leader(&self) -> String {
+        let mut why = self.node.why_no_leader();
+        if self.time_left_without_quorum().is_some() {
+            why.push_str(
+                " Until then, this node serves only reads of the mounts in sys/config/reads-without-quorum, and only if \
+                 it knows the data and the token.",
+            );
+        }
+        why
+    }
+
     /// Returns the state of this node if it has no quorum, and may serve the request nevertheless.
     pub(super) fn may_read_without_quorum(
         &self,

@@ -40,7 +40,7 @@ pub const FLAGS: &[Flag] = &[
     Flag::new(
         "max-rto",
         Kind::Duration,
-        "Limit for the time without writes. By default 3s or 5s, depending on the drill, and 5m for restore.",
+        "Limit for the time without writes. By default 3s to 10s, depending on the drill, and 5m for restore.",
     ),
     Flag::new(
         "snapshot",
