@@ -174,3 +174,19 @@ async fn the_setting_limits_time_and_follows_its_mounts() {
     assert!(!is_served("moved/data/a").await);
     assert_eq!(leader.data(CONFIG).await["enabled"], false);
 }
+
+#[tokio::test]
+async fn node_promises_reads_only_while_a_named_mount_exists() {
+    let (leader, standby) = vault().await;
+    cut_off(&standby, 60);
+    let promises_reads = async || match call(&root(&standby), Read, "other/a", json!({})).await {
+        Err(ApiError::NoLeaderBecause(why)) => why.contains(CONFIG),
+        _ => panic!("a mount that is not named must be unavailable"),
+    };
+    assert!(promises_reads().await);
+    for path in ["sys/mounts/secret", "sys/mounts/transit"] {
+        root(&leader).call(Delete, path, json!({})).await.unwrap();
+    }
+    assert!(!promises_reads().await);
+    assert_eq!(standby.core.time_left_without_quorum(), None);
+}
