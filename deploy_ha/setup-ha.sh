@@ -501,7 +501,8 @@ verify() {
     ok "All servers are unsealed and have the same data"
 }
 
-vault_of() { keystead operator raft snapshot inspect -format=json "$1" | field vault_id; }
+about() { keystead operator raft snapshot inspect -format=json "$1" </dev/null | field "$2"; } # SNAPSHOT FIELD
+seconds() { date -d "${1:-@0}" +%s; }
 
 backup() {
     case $BACKUP_RETENTION_DAYS in '' | 0* | *[!0-9]*) fail "Set BACKUP_RETENTION_DAYS in .env to 1 or more" ;; esac
@@ -511,16 +512,19 @@ backup() {
     rm "$new"
     keystead operator raft snapshot save "$new"
     keystead operator raft snapshot verify "$new"
-    vault=$(vault_of "$new")
+    vault=$(about "$new" vault_id)
+    restored=$(seconds "$(about "$new" restored)")
     while file=backups/vault-backup-$(date +%Y%m%d_%H%M%S).snap && [ -e "$file" ]; do sleep 1; done
     mv -n "$new" "$file"
     [ ! -e "$new" ] || fail "Another backup has just written $file"
     # The snapshots of another vault may be its only copies.
     find backups/ -maxdepth 1 -name 'vault-backup-*.snap' -mtime "+$BACKUP_RETENTION_DAYS" | while read -r old; do
-        if [ -n "$vault" ] && [ "$(vault_of "$old")" = "$vault" ]; then
-            rm -v "$old"
-        else
+        if [ -z "$vault" ] || [ "$(about "$old" vault_id)" != "$vault" ]; then
             warn "$old is not a snapshot of this vault, so it is not deleted."
+        elif [ "$(seconds "$(about "$old" created)")" -ge "$restored" ] ||
+            [ "$(seconds "$BACKUP_RETENTION_DAYS days ago")" -gt "$restored" ]; then
+            # The age of a snapshot from before a restore counts from that restore.
+            rm -v "$old"
         fi
     done
     ok "Saved $file"

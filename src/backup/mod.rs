@@ -92,6 +92,9 @@ pub struct KeysteadMeta {
     pub node_id: String,
     /// Time of the snapshot, in milliseconds since the Unix epoch.
     pub created_ms: u64,
+    /// Time of the latest restore or recovery of that cluster, in the same unit. 0 if there was none.
+    #[serde(default)]
+    pub restored_ms: u64,
     /// Digest of the state, in hexadecimal digits.
     pub digest: String,
     /// Number of records, folders, and requests that are remembered to recognize retries.
@@ -99,4 +102,4 @@ pub struct KeysteadMeta {
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

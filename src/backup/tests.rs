@@ -43,7 +43,17 @@ fn archive() -> (Vec<u8>, Meta) {
     let path = dir.path().join("snapshot");
     let file = state.snapshot().unwrap().write_file(&path).unwrap();
     let manifest = file.manifest();
-    let meta = Meta {
+    let mut meta = meta(std::fs::metadata(&path).unwrap().len());
+    (meta.keystead.digest, meta.keystead.rows) = (hex::encode(manifest.digest), manifest.rows);
+    let mut out = Vec::new();
+    let state = std::fs::File::open(&path).unwrap();
+    write(&mut out, BufReader::new(state), &meta, sign).unwrap();
+    (out, meta)
+}
+
+/// The metadata of a snapshot whose state has `size` bytes.
+pub fn meta(size: u64) -> Meta {
+    Meta {
         version: 1,
         id: "x".to_owned(),
         index: RECORDS,
@@ -51,7 +61,7 @@ fn archive() -> (Vec<u8>, Meta) {
         peers: None,
         configuration: Configuration::default(),
         configuration_index: 0,
-        size: std::fs::metadata(&path).unwrap().len(),
+        size,
         keystead: KeysteadMeta {
             format: FORMAT,
             vault_id: VAULT.to_string(),
@@ -60,14 +70,15 @@ fn archive() -> (Vec<u8>, Meta) {
             cluster_name: "test".to_owned(),
             node_id: "n1".to_owned(),
             created_ms: 1_700_000_000_000,
-            digest: hex::encode(manifest.digest),
-            rows: manifest.rows,
+            restored_ms: 0,
+            digest: String::new(),
+            rows: 0,
         },
-    };
-    let mut out = Vec::new();
-    let state = std::fs::File::open(&path).unwrap();
-    write(&mut out, BufReader::new(state), &meta, |sums| SealedSums::new(&key(), VAULT, 3, sums)).unwrap();
-    (out, meta)
+    }
+}
+
+pub fn sign(sums: &[u8]) -> SealedSums {
+    SealedSums::new(&key(), VAULT, 3, sums)
 }
 
 fn try_read(bytes: &[u8]) -> Result<(Backup, u64), BackupError> {

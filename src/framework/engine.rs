@@ -66,6 +66,14 @@ pub trait Engine: Sync {
         Err(ApiError::invalid("unknown task"))
     }
 
+    /// The tasks that destroy something for good: the first part of the name, and what is lost.
+    ///
+    /// After a restore or a recovery, such a task waits for its whole period again. Messages put the
+    /// second part of its name behind the text, as in `the key payments`.
+    fn destructive_tasks(&self) -> &'static [(&'static str, &'static str)] {
+        &[]
+    }
+
     /// Deletes some records that are no longer needed. Returns true if there may be more.
     ///
     /// The leader calls this in the background.

@@ -149,7 +149,15 @@ impl<'a> MountView<'a> {
     /// [`Engine::run_task`]: super::Engine::run_task
     pub fn schedule(&mut self, at_ms: u64, task: &[&str]) -> Result<(), ApiError> {
         let name = task.iter().map(|part| (*part).to_owned()).collect();
-        Task::new(at_ms, name).schedule(self.mount.id, self.txn)
+        Task::new(at_ms, name, self.now_ms()).schedule(self.mount.id, self.txn)
+    }
+
+    /// Returns the time to which a restore has postponed a destructive task, if it has.
+    ///
+    /// See [`Engine::destructive_tasks`](super::Engine::destructive_tasks).
+    pub fn postponed_ms(&mut self, task: &[&str]) -> Result<Option<u64>, ApiError> {
+        let task = Task::load(self.mount.id, &TaskId::of(task), self.txn)?;
+        task.map_or(Ok(None), |task| task.restarted_wait_ms(self.mount.id, self.txn))
     }
 
     /// Removes a task from the schedule, if it is there.

@@ -377,7 +377,7 @@ fn expire(folder: &str, name: &str, now_ms: u64, txn: &mut Transaction) -> Resul
             let table = MountTable::load(txn)?;
             let mut all = table.mounts.iter().chain(table.disabled.iter().map(|disabled| &disabled.mount));
             return match all.any(|known| known.id == mount) {
-                true => Task::new(0, record).schedule(mount, txn),
+                true => Task::new(0, record, now_ms).schedule(mount, txn),
                 false => Ok(()),
             };
         }

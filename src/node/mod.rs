@@ -244,6 +244,7 @@ impl VaultNode {
             );
         }
         let stand_in_ca = identity.stand_in_ca;
+        self.recovery.set_incomplete(stand_in_ca);
         self.start_replica(Arc::new(identity), None).await?;
         self.clone().spawn_cluster_comparison();
         if stand_in_ca {
@@ -259,7 +260,7 @@ impl VaultNode {
     pub fn attach(&self, core: &Arc<Core>) {
         // This fails only if it was set before, which does not happen.
         drop(self.core.set(Arc::downgrade(core)));
-        tokio::spawn(run_background_work(Arc::downgrade(core), self.stopping.subscribe()));
+        tokio::spawn(run_background_work(self.me.clone(), self.stopping.subscribe()));
         tokio::spawn(store_audit_hashes(Arc::downgrade(core), self.stopping.subscribe()));
         tokio::spawn(scrub(self.me.clone(), self.stopping.subscribe()));
         tokio::spawn(restore::collect_garbage(self.me.clone(), self.stopping.subscribe()));
@@ -488,14 +489,17 @@ async fn store_audit_hashes(core: Weak<Core>, mut stopping: watch::Receiver<bool
 
 /// Runs the background work of the leader: garbage collection, leases, scheduled tasks and more.
 /// The next step follows soon while there is more work.
-async fn run_background_work(core: Weak<Core>, mut stopping: watch::Receiver<bool>) {
+async fn run_background_work(node: Weak<VaultNode>, mut stopping: watch::Receiver<bool>) {
     const IDLE: Duration = Duration::from_secs(5);
     const SHORTEST: Duration = Duration::from_millis(1);
     const LONGEST: Duration = Duration::from_millis(20);
     loop {
         let began = Instant::now();
-        let wait = match core.upgrade() {
-            None => return,
+        let Some(node_now) = node.upgrade() else { return };
+        let core = node_now.core().filter(|_| !node_now.recovery.is_incomplete());
+        drop(node_now);
+        let wait = match core {
+            None => IDLE,
             Some(core) => match core.background_step().await {
                 // Background work takes at most half of the time. Under load a step takes
                 // longer, so there are fewer steps.

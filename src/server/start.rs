@@ -356,8 +356,10 @@ impl PidFile {
 
 impl Drop for PidFile {
     fn drop(&mut self) {
-        // The file may have been removed already.
-        drop(std::fs::remove_file(&self.0));
+        // The file may have been removed already, or belong to a later server.
+        if std::fs::read_to_string(&self.0).is_ok_and(|pid| pid.trim() == std::process::id().to_string()) {
+            drop(std::fs::remove_file(&self.0));
+        }
     }
 }
 
@@ -479,4 +481,21 @@ fn client_tls(stanza: &RetryJoin) -> Result<ClientTls, String> {
         server_name: stanza.leader_tls_servername.clone(),
         ..ClientTls::default()
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::PidFile;
+
+    #[test]
+    fn pid_file_of_another_server_stays() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("pid");
+        drop(PidFile::write(&path).ok().unwrap());
+        assert!(!path.exists());
+        let own = PidFile::write(&path).ok().unwrap();
+        std::fs::write(&path, "1\n").unwrap();
+        drop(own);
+        assert!(path.exists());
+    }
 }

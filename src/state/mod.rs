@@ -10,6 +10,7 @@ mod parsed_cache;
 mod preparation;
 mod record_cache;
 pub mod records;
+pub mod restores;
 pub mod tasks;
 mod transaction;
 
@@ -18,8 +19,8 @@ pub use self::{
     cpu_work::CpuQueue,
     mount_moves::MountMove,
     mounts::{
-        DEFAULT_LEASE_TTL_S, DISABLED_RETENTION_MS, LeaseLimits, MOUNTS_PATH, MountCache, MountEntry,
-        MountTable, PLUGIN_VERSION, TRIM_SLASHES, is_reserved,
+        DEFAULT_LEASE_TTL_S, LeaseLimits, MOUNTS_PATH, MountCache, MountEntry, MountTable, PLUGIN_VERSION,
+        TRIM_SLASHES, is_reserved,
     },
     parsed_cache::{Cacheable, ParsedCache},
     preparation::Preparation,

@@ -20,7 +20,7 @@ pub const MOUNTS_PATH: [&str; 1] = ["mounts"];
 /// Default lease of a server that configures none: 32 days, in seconds.
 pub const DEFAULT_LEASE_TTL_S: u64 = 2_764_800;
 /// Time in milliseconds for which a disabled mount can be restored: 72 hours.
-pub const DISABLED_RETENTION_MS: u64 = 72 * 3_600_000;
+const DISABLED_RETENTION_MS: u64 = 72 * 3_600_000;
 /// Maximum number of disabled mounts that can be restored. The oldest is deleted first.
 const MAX_DISABLED: usize = 128;
 /// First path segments at which clients cannot mount an engine.
@@ -101,6 +101,13 @@ pub struct DisabledMount {
     pub mount: MountEntry,
     /// When it was disabled, in milliseconds of cluster time.
     pub disabled_ms: u64,
+}
+
+impl DisabledMount {
+    /// Returns the cluster time at which it is deleted. `restored_ms` is that of the latest restore.
+    pub fn deletion_ms(&self, restored_ms: u64) -> u64 {
+        self.disabled_ms.max(restored_ms).saturating_add(DISABLED_RETENTION_MS)
+    }
 }
 
 /// All mounts of the vault, including disabled ones that can still be restored.
@@ -326,7 +333,7 @@ impl MountTable {
     }
 
     /// Disables the mount at `path`, or deletes it with `delete`. Returns false if there is none.
-    /// A disabled mount can be restored for [`DISABLED_RETENTION_MS`].
+    /// A disabled mount can be restored for 72 hours.
     ///
     /// # Errors
     /// [`ApiError::Invalid`] if the path is reserved.
@@ -411,9 +418,8 @@ impl MountTable {
     }
 
     /// Deletes disabled mounts whose retention time has ended. Returns false if there are none.
-    pub fn delete_expired(&mut self, now_ms: u64) -> bool {
-        let is_kept =
-            |disabled: &DisabledMount| now_ms.saturating_sub(disabled.disabled_ms) < DISABLED_RETENTION_MS;
+    pub fn delete_expired(&mut self, now_ms: u64, restored_ms: u64) -> bool {
+        let is_kept = |disabled: &DisabledMount| now_ms < disabled.deletion_ms(restored_ms);
         let (kept, expired): (Vec<_>, Vec<_>) =
             std::mem::take(&mut self.disabled).into_iter().partition(is_kept);
         self.disabled = kept;
@@ -504,8 +510,8 @@ mod tests {
         assert_eq!(table.at("back/").unwrap().id, id);
         assert!(table.restore("back/", None).is_err(), "it is enabled");
         table.disable("back/", false, 10).unwrap();
-        assert!(!table.delete_expired(10 + DISABLED_RETENTION_MS - 1));
-        assert!(table.delete_expired(10 + DISABLED_RETENTION_MS));
+        assert!(!table.delete_expired(10 + DISABLED_RETENTION_MS - 1, 0));
+        assert!(table.delete_expired(10 + DISABLED_RETENTION_MS, 0));
         assert_eq!(table.deleted, [id]);
     }
 

@@ -12,7 +12,7 @@
 
 use bincode::{Decode, Encode};
 
-use super::Transaction;
+use super::{Transaction, restores};
 use crate::{
     barrier::MountId,
     logical::{
@@ -21,10 +21,12 @@ use crate::{
     },
 };
 
-const TASKS: &str = "/tasks";
+pub(super) const TASKS: &str = "/tasks";
 const DUE: &str = "/due";
 /// The folders of the index are named by the time in seconds, shifted right by these bits.
 const SHIFTS: [u32; 3] = [18, 9, 0];
+/// Waiting period after a restore for a destructive task that had none: 30 days, in milliseconds.
+const WAIT_AFTER_RESTORE_MS: u64 = 30 * 86_400_000;
 
 /// A scheduled task of a mount.
 #[derive(Debug, PartialEq, Eq, Encode, Decode)]
@@ -35,8 +37,33 @@ pub struct Task {
     pub due_s: u64,
     /// Number of failed runs since it was scheduled.
     pub failures: u32,
+    /// Cluster time at which it was scheduled, in milliseconds.
+    scheduled_ms: u64,
+    /// Time from then until its first run, in milliseconds.
+    wait_ms: u64,
 }
-record!(Task);
+
+/// A [`Task`] without its waiting period.
+#[derive(Encode, Decode)]
+pub struct TaskV1 {
+    name: Vec<String>,
+    due_s: u64,
+    failures: u32,
+}
+record!(TaskV1);
+
+impl Record for Task {
+    type Previous = TaskV1;
+    const FEATURE_LEVEL: u32 = 0;
+
+    fn upgrade(TaskV1 { name, due_s, failures }: TaskV1) -> Self {
+        Self { name, due_s, failures, scheduled_ms: 0, wait_ms: 0 }
+    }
+
+    fn downgrade(&self) -> Option<TaskV1> {
+        None
+    }
+}
 
 /// Identifies a task within its mount.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -54,9 +81,24 @@ impl TaskId {
 }
 
 impl Task {
-    /// Creates a task that does not run before `at_ms`, in milliseconds of cluster time.
-    pub fn new(at_ms: u64, name: Vec<String>) -> Self {
-        Self { name, due_s: at_ms.div_ceil(1_000), failures: 0 }
+    /// Creates a task that does not run before `at_ms`. Both times are milliseconds of cluster time.
+    pub fn new(at_ms: u64, name: Vec<String>, now_ms: u64) -> Self {
+        let wait_ms = at_ms.saturating_sub(now_ms);
+        Self { name, due_s: at_ms.div_ceil(1_000), failures: 0, scheduled_ms: now_ms, wait_ms }
+    }
+
+    /// Reads a task. `None` if it is not scheduled.
+    pub fn load(mount: MountId, id: &TaskId, txn: &mut Transaction) -> Result<Option<Self>, ApiError> {
+        txn.get(mount, &[TASKS, &id.0], Self::KIND)?.map(|bytes| Self::from_bytes(&bytes)).transpose()
+    }
+
+    /// Returns the end of the waiting period that a restore has started again, in milliseconds.
+    ///
+    /// `None` if the task was scheduled after the latest restore. It applies to destructive tasks.
+    pub fn restarted_wait_ms(&self, mount: MountId, txn: &mut Transaction) -> Result<Option<u64>, ApiError> {
+        let restored_ms = restores::latest_of_mount_ms(mount, txn)?;
+        let wait_ms = if self.wait_ms == 0 { WAIT_AFTER_RESTORE_MS } else { self.wait_ms };
+        Ok((self.scheduled_ms < restored_ms).then(|| restored_ms.saturating_add(wait_ms)))
     }
 
     /// Stores the task. It replaces a task of the same name.
@@ -70,8 +112,7 @@ impl Task {
 
     /// Removes a task from the schedule and returns it. `None` if it is not scheduled.
     pub fn take(mount: MountId, id: &TaskId, txn: &mut Transaction) -> Result<Option<Self>, ApiError> {
-        let Some(bytes) = txn.get(mount, &[TASKS, &id.0], Self::KIND)? else { return Ok(None) };
-        let task = Self::from_bytes(&bytes)?;
+        let Some(task) = Self::load(mount, id, txn)? else { return Ok(None) };
         let [a, b, c] = task.folders();
         txn.delete(mount, &[DUE, &a, &b, &c, &id.0])?;
         txn.delete(mount, &[TASKS, &id.0])?;
@@ -85,6 +126,21 @@ impl Task {
 
     fn folders(&self) -> [String; 3] {
         SHIFTS.map(|shift| (self.due_s >> shift).to_string())
+    }
+}
+
+/// Returns all tasks of a mount, in no order. Tasks that are added meanwhile may be missing.
+pub fn all(mount: MountId, txn: &mut Transaction) -> Result<Vec<Task>, ApiError> {
+    let (mut found, mut after) = (Vec::new(), None);
+    loop {
+        for entry in txn.more_names(mount, &[TASKS], &mut after, 1_000)? {
+            if entry.name != restores::MOUNT_PATH[1] {
+                found.extend(Task::load(mount, &TaskId(entry.name), txn)?);
+            }
+        }
+        if after.is_none() {
+            return Ok(found);
+        }
     }
 }
 

@@ -98,13 +98,14 @@ test("a save that reaches no node keeps the input", async ({ ana, vault }) => {
   expect(await stored(vault, "payments/mail")).toEqual({ password: "second" });
 });
 
-test("a deletion needs the name, and can be undone", async ({ ana, vault }) => {
+test("a deletion can be undone, and a destruction needs the name", async ({ ana, vault }) => {
   const statusOfRead = async () => (await vault.request("GET", "secret/data/payments/webhook")).status;
   await openSecret(ana, vault, "payments/webhook", { token: "first" }, { token: "second" });
-  await confirm(ana, "Delete this version", "another name");
+  await confirm(ana, "Destroy this version", "another name");
   await expect(alert(ana)).toContainText("Nothing was done");
   expect(await statusOfRead()).toBe(200);
-  await confirm(ana, "Delete this version", "webhook");
+  await ana.getByText("Delete this version", { exact: true }).first().press("Enter");
+  await submit(ana, "Delete this version");
   expect(await statusOfRead()).toBe(404);
   await inspect(ana, "secret-deleted");
   await submit(ana, "Undelete");

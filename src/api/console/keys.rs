@@ -105,6 +105,11 @@ impl KeyPage<'_> {
         self.is_in(&["enabled"])
     }
 
+    /// Whether a rotation may change a public key that others rely on.
+    fn may_sign(&self) -> bool {
+        self.key.is_null() || self.key.flag("supports_signing")
+    }
+
     /// Whether the state of the key and the rights of the user allow one of the [`CHANGES`].
     fn offers(&self, change: &str) -> bool {
         let path = format!("{}keys/{}/{change}", self.mount, self.name);
@@ -276,8 +281,11 @@ async fn run_action(
     match action {
         "rotate" => {
             // Otherwise a form that is sent twice would rotate the key twice.
-            let latest = unless_denied(request.read(key_path).await)?
-                .map(|key| key.number("latest_version").to_string());
+            let key = unless_denied(request.read(key_path).await)?;
+            if key.as_ref().is_none_or(|key| key.flag("supports_signing")) {
+                request.check_confirmation(name)?;
+            }
+            let latest = key.map(|key| key.number("latest_version").to_string());
             if latest.is_some_and(|latest| latest != request.field_or("version", &latest)) {
                 return Err(ApiError::invalid("Nothing was done, because the key was rotated a moment ago."));
             }

@@ -397,7 +397,8 @@ pub(super) async fn submit(request: Arc<PageRequest>) -> PageResult {
 /// Deletes, restores or destroys a version. Returns the address of the next page.
 async fn run_action(request: &PageRequest, location: &KvPath) -> Result<String, ApiError> {
     let (action, version) = (request.field("action"), request.field("version"));
-    if action != "undelete" {
+    // A deleted version can be undeleted.
+    if !matches!(action, "delete" | "undelete") {
         request.check_confirmation(location.title())?;
     }
     if action == "delete-all" {

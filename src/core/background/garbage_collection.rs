@@ -5,7 +5,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use keystead_raft::ProposeOutcome;
 use keystead_storage::{
-    Child, EncryptedState, FolderKey, MAX_OPERATIONS, RecordKey, Txn, Write, operation_count,
+    Check, Child, EncryptedState, FolderKey, MAX_OPERATIONS, RecordKey, Txn, Write, operation_count,
 };
 
 use super::{Progress, into_entry, panicked, report};
@@ -14,7 +14,7 @@ use crate::{
     core::{Core, registry},
     framework::MountView,
     logical::ApiError,
-    state::{MountEntry, MountTable, Transaction, storage_error},
+    state::{MountEntry, MountTable, Transaction, restores, storage_error},
     token::Unsealed,
 };
 
@@ -31,7 +31,7 @@ impl Core {
         let state = replica.state();
         let mut txn = Transaction::begin(&unsealed.barrier, &*replica);
         let mut table = MountTable::load(&mut txn)?;
-        let entry = if table.delete_expired(txn.now_ms()) {
+        let entry = if table.delete_expired(txn.now_ms(), restores::latest_ms(&mut txn)?) {
             table.store(&mut txn)?;
             into_entry(txn)?
         } else if let Some(&mount) = table.deleted.first() {
@@ -41,9 +41,8 @@ impl Core {
                 table.store(&mut txn)?;
                 into_entry(txn)?
             } else {
-                // No checks: every write depends on the mount table, so nothing can be written
-                // below a removed mount.
-                bounded_deletes(records)
+                // The entry depends on the mount table, because a restore can bring the mount back.
+                bounded_deletes(records, &into_entry(txn)?.checks)
             }
         } else {
             if !table.mounts.iter().any(|mount| collect_garbage(mount, &unsealed, &mut txn)) {
@@ -97,10 +96,10 @@ fn some_records(state: &dyn EncryptedState, mount: MountId) -> Result<Vec<Record
 
 /// An entry with as many deletions as it may hold. Empty folders are deleted with their last
 /// record, and count.
-fn bounded_deletes(mut records: Vec<RecordKey>) -> Txn {
+fn bounded_deletes(mut records: Vec<RecordKey>, checks: &[Check]) -> Txn {
     loop {
         let writes = records.iter().map(|key| Write::Delete { key: key.clone() }).collect();
-        let entry = Txn { writes, ..Txn::default() };
+        let entry = Txn { checks: checks.to_vec(), writes, ..Txn::default() };
         if operation_count(&entry) <= MAX_OPERATIONS || records.len() == 1 {
             return entry;
         }

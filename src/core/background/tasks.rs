@@ -94,9 +94,17 @@ impl Core {
             let mount = table.mounts.iter().find(|entry| entry.id == mount);
             let Some(mount) = mount else { return Ok(Progress::Done) };
             let task = Task::take(mount.id, id, &mut txn)?.filter(|task| task.is_due(txn.now_ms()));
-            let Some(task) = task else { return Ok(Progress::Done) };
+            let Some(mut task) = task else { return Ok(Progress::Done) };
             let engine = registry::engine(mount);
             let engine = engine.ok_or_else(|| ApiError::invalid("this release does not have the engine"))?;
+            if engine.destructive_tasks().iter().any(|(kind, _)| task.name[0] == *kind)
+                && let Some(at_ms) = task.restarted_wait_ms(mount.id, &mut txn)?
+                && at_ms > txn.now_ms()
+            {
+                task.due_s = at_ms.div_ceil(1_000);
+                task.schedule(mount.id, &mut txn)?;
+                return Ok(self.commit_task(&*replica, txn).await?.unwrap_or(Progress::More));
+            }
             let name: Vec<&str> = task.name.iter().map(String::as_str).collect();
             let result = engine.run_task(
                 &name,

@@ -5,6 +5,7 @@
 pub mod access;
 pub mod catalog;
 pub mod cluster;
+pub(super) mod deletions;
 pub(super) mod health;
 mod host;
 pub(super) mod info;

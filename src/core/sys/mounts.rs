@@ -7,7 +7,10 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
-use super::mount_settings::{self, MountFields, TuneFields};
+use super::{
+    deletions,
+    mount_settings::{self, MountFields, TuneFields},
+};
 use crate::{
     config::LockoutConfig,
     core::{
@@ -32,7 +35,7 @@ use crate::{
     },
     policy::Acl,
     quota::{lease_count::request_recount, rename_mount_in_quotas},
-    state::{DISABLED_RETENTION_MS, MountEntry, MountMove, MountTable, Transaction},
+    state::{MountEntry, MountMove, MountTable, Transaction, restores},
     token::Unsealed,
 };
 
@@ -357,14 +360,13 @@ fn below_auth(mount: &MountEntry) -> &str {
 
 /// `sys/removed-mounts`: disabled mounts that can be restored.
 fn list_removed(_: &Call<'_>, _: NoFields, txn: &mut Transaction) -> HandlerResult {
-    let table = MountTable::load(txn)?;
+    let (table, restored_ms) = (MountTable::load(txn)?, restores::latest_ms(txn)?);
     let shown = table.disabled.iter().map(|disabled| {
-        let until_ms = disabled.disabled_ms.saturating_add(DISABLED_RETENTION_MS);
         let info = json!({
             "description": disabled.mount.description,
             "path": disabled.mount.path,
             "removed_time": rfc3339(disabled.disabled_ms),
-            "restorable_until": rfc3339(until_ms),
+            "restorable_until": rfc3339(disabled.deletion_ms(restored_ms)),
             "type": disabled.mount.type_name,
         });
         (disabled.mount.id.to_string(), info)
@@ -384,7 +386,12 @@ fn restore_removed(_: &Call<'_>, fields: RestoreFields, txn: &mut Transaction) -
         Store::new(txn).auth_mounts_changed()?;
         request_recount(txn)?;
     }
-    Ok(ResponseBody::data(json::object([("path", path.into())])))
+    let mut warnings = Vec::new();
+    if let Some(mount) = table.at(&path) {
+        restores::record_for_mount(mount.id, txn)?;
+        warnings = deletions::warnings(&deletions::of_mount(mount, txn)?);
+    }
+    Ok(ResponseBody::data(json::object([("path", path.into())])).with_warnings(warnings))
 }
 
 fn delete_removed(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> HandlerResult {

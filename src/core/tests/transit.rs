@@ -193,6 +193,36 @@ async fn scheduled_deletion_destroys_the_key_at_its_date() {
 }
 
 #[tokio::test]
+async fn restored_mount_keeps_a_key_whose_deletion_is_overdue() {
+    let (leader, _standby) = cluster_with_key(json!({ "deletion_allowed": true })).await;
+    let root = root(&leader);
+    delete(&root, "keys/k/scheduled", json!({ "after": "1h" })).await.unwrap();
+    root.call(Operation::Delete, "sys/mounts/transit", json!({})).await.unwrap();
+    pass(&leader, 7_200).await;
+    let restored = root.write("sys/removed-mounts/restore", json!({ "mount": "transit" })).await.unwrap();
+    assert!(logical(restored).warnings[0].contains("the key k of transit/"));
+    pass(&leader, 3_500).await;
+    assert_eq!(leader.list("transit/keys/").await.unwrap(), ["k"]);
+    pass(&leader, 200).await;
+    assert_eq!(leader.read("transit/keys/k").await, Err(ApiError::NotFound));
+}
+
+#[tokio::test]
+async fn disabled_mount_is_kept_for_its_whole_time_after_a_restore() {
+    let (leader, _standby) = cluster_with_key(json!({})).await;
+    root(&leader).call(Operation::Delete, "sys/mounts/transit", json!({})).await.unwrap();
+    leader.replica.shared.advance(std::time::Duration::from_secs(4 * DAY_S));
+    let barrier = &leader.node.unsealed().unwrap().barrier;
+    let now_ms = Transaction::begin(barrier, &*leader.replica).now_ms();
+    leader.replica.shared.apply_writes(vec![crate::state::restores::of_vault(barrier, now_ms).unwrap()]);
+    pass(&leader, 2 * DAY_S).await;
+    let pending = async || leader.data("sys/pending-deletions").await["deletions"].clone();
+    assert_eq!(pending().await[0]["object"], "the disabled mount transit/");
+    pass(&leader, DAY_S + 10).await;
+    assert_eq!(pending().await, json!([]));
+}
+
+#[tokio::test]
 async fn automatic_rotation_pauses_while_the_key_is_disabled() {
     let (leader, _standby) = cluster_with_key(json!({ "auto_rotate_period": "1h" })).await;
     let latest_after = async |seconds| {

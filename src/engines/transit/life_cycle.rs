@@ -164,6 +164,10 @@ fn metadata(key: &Key, view: &mut MountView) -> Result<Map<String, Value>, ApiEr
         (public_key, ethereum_address) =
             (algorithms::public_key(key, &latest, &[])?, latest.ethereum_address());
     }
+    let deletion_ms = match store::deletion_ms(key) {
+        Some(at_ms) => view.postponed_ms(&[store::DELETE, &key.name])?.max(Some(at_ms)),
+        None => None,
+    };
     Ok(into_object(json!({
         "id": format_id(&key.id),
         "name": key.name,
@@ -178,7 +182,7 @@ fn metadata(key: &Key, view: &mut MountView) -> Result<Map<String, Value>, ApiEr
         "hsm": key.hsm,
         "creation_time": rfc3339(key.created_ms),
         "update_time": rfc3339(key.updated_ms),
-        "deletion_time": store::deletion_ms(key).map(rfc3339),
+        "deletion_time": deletion_ms.map(rfc3339),
         "next_rotation_time": key.next_rotation_ms().map(rfc3339),
         "latest_version": key.latest_version,
         "min_decryption_version": key.min_decryption_version,

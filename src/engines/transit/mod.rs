@@ -128,6 +128,14 @@ impl Engine for Transit {
         dispatch(&DESCRIPTION.routes, request, view)
     }
 
+    fn destructive_tasks(&self) -> &'static [(&'static str, &'static str)] {
+        &[
+            (store::DELETE, "the key"),
+            (store::PRUNE, "removed versions of the key"),
+            (hsm::DESTROY, "removed keys in the HSM"),
+        ]
+    }
+
     fn run_task(&self, task: &[&str], view: &mut MountView) -> Result<(), ApiError> {
         hsm::destroy_unless_stored(view)?;
         match *task {

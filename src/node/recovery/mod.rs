@@ -7,20 +7,36 @@ pub(super) mod address_discovery;
 mod foreign_cluster;
 mod post_recovery;
 
-use std::time::Duration;
+use std::{
+    sync::atomic::{AtomicBool, Ordering},
+    time::Duration,
+};
 
 use super::challenges::ChallengeIssuer;
 
 /// Validity of a challenge that a node of another cluster must answer.
 const CHALLENGE_TTL: Duration = Duration::from_secs(10);
 
-/// The state of the comparisons of this cluster with other clusters.
+/// The state of a recovery, and of the comparisons of this cluster with other clusters.
 pub(super) struct RecoveryState {
     challenges: ChallengeIssuer,
+    is_incomplete: AtomicBool,
+}
+
+impl RecoveryState {
+    /// Whether this node was recovered, and has not yet recorded that. Background work must wait.
+    pub fn is_incomplete(&self) -> bool {
+        self.is_incomplete.load(Ordering::Acquire)
+    }
+
+    /// Sets the result of [`is_incomplete`](Self::is_incomplete).
+    pub fn set_incomplete(&self, is_incomplete: bool) {
+        self.is_incomplete.store(is_incomplete, Ordering::Release);
+    }
 }
 
 impl Default for RecoveryState {
     fn default() -> Self {
-        Self { challenges: ChallengeIssuer::with_ttl(CHALLENGE_TTL) }
+        Self { challenges: ChallengeIssuer::with_ttl(CHALLENGE_TTL), is_incomplete: AtomicBool::new(false) }
     }
 }

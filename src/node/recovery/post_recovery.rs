@@ -15,7 +15,10 @@ use keystead_tls::{ClusterCa, ClusterId, PeerName};
 use crate::{
     logical::ApiError,
     node::{VaultKeys, VaultNode, sleep_while_running},
-    state::records::{self, ClusterAuthority},
+    state::{
+        records::{self, ClusterAuthority},
+        restores,
+    },
 };
 
 /// Time between two attempts.
@@ -37,7 +40,11 @@ impl VaultNode {
                     && replica.leadership().borrow().is_self
                 {
                     match node.complete_recovery(&replica, &keys).await {
-                        Ok(()) => return,
+                        Ok(()) => {
+                            node.recovery.set_incomplete(false);
+                            node.core().map(|core| core.log_pending_deletions());
+                            return;
+                        }
                         Err(error) => {
                             let error = error.to_string();
                             if error != logged {
@@ -80,7 +87,7 @@ impl VaultNode {
         Ok(())
     }
 
-    /// Writes a new CA, and the directory of the new cluster, in one log entry.
+    /// Writes a new CA, the directory of the new cluster and the time of the recovery in one log entry.
     async fn write_ca(
         &self,
         replica: &Replica,
@@ -109,6 +116,7 @@ impl VaultNode {
             writes: vec![
                 Write::Put { key: Directory::key(), value: directory },
                 Write::Put { key: ca_key, value: sealed.into() },
+                restores::of_vault(keys.barrier(), since_ms)?,
             ],
             ..Txn::default()
         };

@@ -36,7 +36,7 @@ use crate::{
     logical::{ApiError, new_request_id},
     seal::SealConfig,
     secret::random_array,
-    state::{open_any, record_key, records, seal_vault_record},
+    state::{open_any, record_key, records, restores, seal_vault_record},
     token,
 };
 
@@ -351,7 +351,8 @@ fn plan_in_place(
         Ok(Check::Record { key, version: record.map(|record| record.version) })
     };
     let checks = vec![check(records::seal_config_key())?, check(records::keyring_key())?];
-    let (mut keep, mut replace, mut intersect) = (cluster_records(keys)?, Vec::new(), Vec::new());
+    let (mut keep, mut intersect) = (cluster_records(keys)?, Vec::new());
+    let mut replace = vec![restores::of_vault(keys.barrier(), replica.cluster_time_ms())?];
     for path in share_backup::paths() {
         keep.push(record_key(keys.barrier(), MountId::VAULT, &path)?);
     }

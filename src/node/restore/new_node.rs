@@ -10,6 +10,8 @@ use std::{
     sync::Arc,
 };
 
+use keystead_raft::Consensus as _;
+
 use super::{Plan, bad_archive, cluster_records, inspect, propose_chunks_and_commit, seal_config_of};
 use crate::{
     backup::Inspection,
@@ -22,6 +24,7 @@ use crate::{
     },
     seal::SealConfig,
     secret::RootKey,
+    state::restores,
 };
 
 /// File name of the snapshot that waits for its unseal keys, in the directory `snapshots/`.
@@ -214,6 +217,7 @@ impl VaultNode {
             seconds,
             "the snapshot was restored: this node leads a new cluster, which the other nodes can join"
         );
+        self.core().map(|core| core.log_pending_deletions());
         Ok(true)
     }
 
@@ -245,7 +249,7 @@ impl VaultNode {
             keep: cluster_records(&keys)?,
             intersect: Vec::new(),
             leave_out: Vec::new(),
-            replace: Vec::new(),
+            replace: vec![restores::of_vault(keys.barrier(), replica.cluster_time_ms())?],
             checks: Vec::new(),
             reencrypt: None,
         };

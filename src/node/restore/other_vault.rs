@@ -31,8 +31,6 @@ use crate::{
 /// Directory for the states before forced restores, in the data directory.
 const BACKUPS: &str = "snapshots-before-restore";
 /// Number of newest backups that are kept, in addition to the oldest one.
-/// Without a limit, a cluster that is refreshed on a schedule would fill its disk.
-const KEPT_BACKUPS: usize = 5;
 /// Name of a file that exists while the stored snapshot is to replace the data of this node.
 const REPLACING: &str = "replacing";
 /// Maximum time to wait until requests and tasks have closed the previous log and state.
@@ -77,12 +75,9 @@ impl VaultNode {
         let (node, dir) = (self.arc(), self.data_dir().join(BACKUPS));
         let file = format!("{:013}.snap", meta.keystead.created_ms);
         let path = dir.join(&file);
+        // The node never deletes these files. Each may be the only copy of a vault.
         let saving = tokio::task::spawn_blocking(move || {
-            put_file(&dir, &file, archive, |dir| node.free_space_in(dir))?;
-            if let Err(error) = remove_surplus_backups(&dir) {
-                tracing::warn!(%error, "older snapshots from before a restore cannot be removed");
-            }
-            Ok::<_, String>(())
+            put_file(&dir, &file, archive, |dir| node.free_space_in(dir))
         });
         saving.await.map_err(|e| e.to_string()).flatten().map_err(|why| {
             ApiError::Internal(format!(
@@ -191,35 +186,5 @@ impl VaultNode {
             std::fs::remove_file(dir.path().join(REPLACING)).map_err(|e| e.to_string())
         });
         removing.await.map_err(|e| failed(&e))?.map_err(|e| failed(&e))
-    }
-}
-
-/// Removes all backups except for the oldest one and the [`KEPT_BACKUPS`] newest ones.
-fn remove_surplus_backups(dir: &Path) -> std::io::Result<()> {
-    let is_backup = |path: &PathBuf| {
-        let time = path.file_name().and_then(|name| name.to_str()?.strip_suffix(".snap"));
-        time.is_some_and(|time| time.len() == 13 && time.bytes().all(|byte| byte.is_ascii_digit()))
-    };
-    let paths = std::fs::read_dir(dir)?.map(|entry| entry.map(|entry| entry.path()));
-    let mut paths = paths.collect::<std::io::Result<Vec<_>>>()?;
-    paths.retain(is_backup);
-    paths.sort();
-    paths.iter().skip(1).rev().skip(KEPT_BACKUPS).try_for_each(std::fs::remove_file)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn oldest_and_newest_backups_are_kept() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = |n: u64| dir.path().join(format!("{n:013}.snap"));
-        for file in (1..=8).map(path).chain([dir.path().join("mine.snap")]) {
-            std::fs::write(file, "").unwrap();
-        }
-        remove_surplus_backups(dir.path()).unwrap();
-        assert_eq!((1..=8).filter(|n| path(*n).exists()).collect::<Vec<_>>(), [1, 4, 5, 6, 7, 8]);
-        assert!(dir.path().join("mine.snap").exists());
     }
 }

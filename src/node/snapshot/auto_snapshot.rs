@@ -254,8 +254,16 @@ impl VaultNode {
             }
         };
         // This is no failure, because a new attempt would store another snapshot.
-        if let Err(error) = store.remove_old(&file, meta.keystead.created_ms).await {
-            troubles.push(format!("the snapshot was stored, but older ones cannot be removed: {error}"));
+        match store.remove_old(&meta.keystead).await {
+            Ok(others) if others.is_empty() => {}
+            Ok(others) => troubles.push(format!(
+                "the snapshot was stored beside {} that are not from this cluster, such as {}. They are never deleted: move them away, or choose another path_prefix",
+                others.len(),
+                store.url(&others[0])
+            )),
+            Err(error) => {
+                troubles.push(format!("the snapshot was stored, but older ones cannot be removed: {error}"));
+            }
         }
         Ok(Stored { url: store.url(&file), index: meta.index, tested, troubles: troubles.join("; ") })
     }

@@ -31,6 +31,7 @@ use super::{VaultKeys, VaultNode};
 use crate::{
     backup::{self, Configuration, KeysteadMeta, Meta, Server},
     logical::{ApiError, Download},
+    state::{Transaction, restores},
 };
 
 /// Maximum time to wait until another snapshot of this node has been sent.
@@ -116,7 +117,8 @@ impl VaultNode {
                 "the root key was replaced in the meantime; take the snapshot again".to_owned(),
             ));
         }
-        let meta = self.describe(snapshot.manifest(), &keys, size);
+        let restored_ms = restores::latest_ms(&mut Transaction::begin(&keys.unsealed().barrier, &*replica))?;
+        let meta = self.describe(snapshot.manifest(), &keys, size, restored_ms);
         tracing::info!(index = meta.index, bytes = size, "a snapshot was taken and is being sent");
         // The reader of the pipe gets the error, too.
         drop(tokio::task::spawn_blocking(move || {
@@ -128,7 +130,7 @@ impl VaultNode {
         Ok(FrozenSnapshot { snapshot, meta, keys, guard, started, applied })
     }
 
-    fn describe(&self, manifest: &Manifest, keys: &VaultKeys, size: u64) -> Meta {
+    fn describe(&self, manifest: &Manifest, keys: &VaultKeys, size: u64, restored_ms: u64) -> Meta {
         let at = manifest.meta.log_id;
         let (index, term) = (at.map_or(0, |id| id.index), at.map_or(0, |id| id.term));
         let replica = self.replica();
@@ -159,6 +161,7 @@ impl VaultNode {
                 cluster_name: unsealed.cluster_name.clone(),
                 node_id: self.settings.node_id.clone(),
                 created_ms,
+                restored_ms,
                 digest: hex::encode(manifest.digest),
                 rows: manifest.rows,
             },

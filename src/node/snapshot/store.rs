@@ -17,9 +17,12 @@ use object_store::{
 };
 
 use super::Archive;
-use crate::core::{
-    pipeline::Upload,
-    sys::cluster::snapshot_auto::{S3, Schedule, Target},
+use crate::{
+    backup::{BackupError, KeysteadMeta, read_meta},
+    core::{
+        pipeline::Upload,
+        sys::cluster::snapshot_auto::{S3, Schedule, Target},
+    },
 };
 
 /// Maximum number of parts of an upload in flight, each of [`PART_BYTES`].
@@ -27,6 +30,8 @@ const PARTS: usize = 2;
 const PART_BYTES: usize = 8 << 20;
 /// Number of bytes after which the free disk space is checked again.
 const SPACE_CHECK_BYTES: u64 = 4 << 20;
+/// Number of bytes at the start of a snapshot that contain its metadata.
+const META_BYTES: u64 = 64 << 10;
 /// Timeout for a store that does not respond, and for repeating one request.
 const STORE_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -153,15 +158,43 @@ impl SnapshotStore {
         Ok(Fetched::Copy(copy))
     }
 
-    /// Removes the snapshots that the retention rules of the schedule do not keep.
-    /// Never removes `newest`.
-    pub async fn remove_old(&self, newest: &str, now_ms: u64) -> Result<(), String> {
-        let found = self.list().await?;
-        for file in self.surplus(found, newest, now_ms) {
+    /// Removes the snapshots that the retention rules do not keep, after `newest` was stored.
+    ///
+    /// A file is removed only if its content says that it is from this cluster, or from this vault
+    /// before its latest restore. Returns the other files that have names of this schedule.
+    pub async fn remove_old(&self, newest: &KeysteadMeta) -> Result<Vec<String>, String> {
+        let (mut own, mut others) = (Vec::new(), Vec::new());
+        for found in self.list().await? {
+            let is_own = found.created_ms == newest.created_ms
+                || self.read_meta(&found).await?.is_some_and(|meta| {
+                    // A restored copy of a vault has the id of the original, and another cluster id.
+                    meta.vault_id == newest.vault_id
+                        && (meta.cluster_id == newest.cluster_id || meta.created_ms < newest.restored_ms)
+                });
+            if is_own { own.push(found) } else { others.push(found.file) }
+        }
+        for file in self.surplus(own, newest.created_ms, newest.restored_ms) {
             tracing::info!(file, "an old scheduled snapshot is removed");
             self.remove(&file).await?;
         }
-        Ok(())
+        Ok(others)
+    }
+
+    /// Reads the metadata of a stored file. `None` if it is not a snapshot that this release reads.
+    async fn read_meta(&self, found: &StoredFile) -> Result<Option<KeysteadMeta>, String> {
+        let meta = match &self.place {
+            _ if found.bytes == 0 => return Ok(None),
+            Place::Directory(dir) => {
+                let path = dir.join(&found.file);
+                let read = move || read_meta(fs::File::open(path).map_err(BackupError::Io)?);
+                tokio::task::spawn_blocking(read).await.map_err(|e| e.to_string())?
+            }
+            Place::Bucket { store, prefix, .. } => {
+                let start = store.get_range(&key(prefix, &found.file), 0..found.bytes.min(META_BYTES)).await;
+                read_meta(&start.map_err(error_text)?[..])
+            }
+        };
+        Ok(meta.ok().map(|meta| meta.keystead))
     }
 
     /// Removes one stored snapshot.
@@ -176,20 +209,25 @@ impl SnapshotStore {
         }
     }
 
-    fn surplus(&self, mut found: Vec<StoredFile>, newest: &str, now_ms: u64) -> Vec<String> {
+    /// Returns the files to remove. Those from before `restored_ms` count as one file of that time.
+    fn surplus(&self, mut found: Vec<StoredFile>, newest_ms: u64, restored_ms: u64) -> Vec<String> {
         let Schedule { retain, retain_age_s, target, .. } = &self.schedule;
         found.sort_by_key(|found| std::cmp::Reverse(found.created_ms));
         let room = match target {
             Target::Local { max_space_bytes: 0 } | Target::S3(_) => u64::MAX,
             Target::Local { max_space_bytes } => *max_space_bytes,
         };
-        let mut bytes: u64 = 0;
-        let surplus = found.into_iter().zip(0_u64..).filter(|(found, number)| {
-            bytes = bytes.saturating_add(found.bytes);
-            let old = *retain_age_s > 0 && now_ms.saturating_sub(found.created_ms) / 1000 > *retain_age_s;
-            found.file != newest && (*number >= *retain || old || bytes > room)
+        let (mut bytes, mut newer) = (0_u64, 0);
+        let surplus = found.into_iter().filter(|found| {
+            let is_beyond_count = newer >= *retain;
+            if found.created_ms >= restored_ms {
+                (bytes, newer) = (bytes.saturating_add(found.bytes), newer + 1);
+            }
+            let age_s = newest_ms.saturating_sub(found.created_ms.max(restored_ms)) / 1000;
+            let is_old = *retain_age_s > 0 && age_s > *retain_age_s;
+            found.created_ms != newest_ms && (is_beyond_count || is_old || bytes > room)
         });
-        surplus.map(|(found, _)| found.file).collect()
+        surplus.map(|found| found.file).collect()
     }
 
     async fn list(&self) -> Result<Vec<StoredFile>, String> {
@@ -369,18 +407,25 @@ mod tests {
 
     #[test]
     fn retention_limits_count_age_and_space() {
-        let newest = "k-0000000005000-daily.snap";
-        let left = |store: &SnapshotStore| 5 - store.surplus(found(), newest, 6_000).len();
+        let left = |store: &SnapshotStore| 5 - store.surplus(found(), 5_000, 0).len();
         assert_eq!(left(&store(3, 0, 0)), 3);
-        assert_eq!(left(&store(9, 2, 0)), 2, "the others are older than two seconds");
+        assert_eq!(left(&store(9, 1, 0)), 2, "the others are older than a second");
         assert_eq!(left(&store(9, 0, 25)), 2);
         assert_eq!(left(&store(1, 1, 5)), 1, "the newest stays");
-        let gone = store(3, 0, 0).surplus(found(), newest, 6_000);
+        let gone = store(3, 0, 0).surplus(found(), 5_000, 0);
         assert_eq!(
             gone,
             ["k-0000000002000-daily.snap", "k-0000000001000-daily.snap"],
             "the oldest are removed"
         );
+    }
+
+    #[test]
+    fn retention_starts_again_after_a_restore() {
+        let removed = |store: SnapshotStore| store.surplus(found(), 5_000, 3_500).len();
+        assert_eq!(removed(store(3, 0, 0)), 0, "only two snapshots are newer than the restore");
+        assert_eq!(removed(store(9, 1, 0)), 0, "their age counts from the restore");
+        assert_eq!(removed(store(2, 0, 0)), 3);
     }
 
     #[test]
@@ -415,14 +460,32 @@ mod tests {
         let (daily, other) = (of("daily"), of("not-daily"));
         let [old, new] = [1_700_000_000_000, 1_700_000_000_001];
         let unnamed = "k-1700000000000.snap".to_owned();
+        let meta = |created_ms, vault_id: &str, cluster_id: &str| {
+            let mut meta = crate::backup::tests::meta(0);
+            (meta.keystead.created_ms, meta.keystead.vault_id) = (created_ms, vault_id.to_owned());
+            meta.keystead.cluster_id = cluster_id.to_owned();
+            meta
+        };
+        let put = |file: String, meta: crate::backup::Meta| {
+            let out = fs::File::create(dir.path().join(file)).unwrap();
+            crate::backup::write(out, &[][..], &meta, crate::backup::tests::sign).unwrap();
+        };
         for file in [daily.file(old), daily.file(new), other.file(old), other.file(new), unnamed.clone()] {
-            fs::write(dir.path().join(file), "").unwrap();
+            put(file, meta(old, "v", "c"));
         }
-        daily.remove_old(&daily.file(new), new).await.unwrap();
+        let mut foreign = [1, 2, 3].map(|n| daily.file(old - n));
+        put(foreign[0].clone(), meta(old, "lost vault", "c"));
+        put(foreign[1].clone(), meta(old, "v", "restored copy"));
+        fs::write(dir.path().join(&foreign[2]), "notes").unwrap();
+        let mut reported = daily.remove_old(&meta(new, "v", "c").keystead).await.unwrap();
+        reported.sort();
+        foreign.sort();
+        assert_eq!(reported, foreign);
         let left = fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().file_name());
         let mut left: Vec<String> = left.map(|file| file.into_string().unwrap()).collect();
         left.sort();
-        assert_eq!(left, [other.file(old), unnamed, daily.file(new), other.file(new)]);
+        assert_eq!(left[..3], foreign);
+        assert_eq!(left[3..], [other.file(old), unnamed, daily.file(new), other.file(new)]);
     }
 
     #[tokio::test(flavor = "multi_thread")]

@@ -57,10 +57,10 @@ impl Serving {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn snapshot_succeeds_if_old_ones_cannot_be_removed() {
+async fn snapshot_succeeds_beside_one_that_it_may_not_remove() {
     let node = serving().await;
     let dir = node.f.dir.path().join("scheduled");
-    // This is a directory, so it cannot be removed like a file.
+    // This is a directory, so it is no snapshot of this cluster.
     std::fs::create_dir_all(dir.join("keystead-snapshot-0000000000001-daily.snap")).unwrap();
     let config = json!({
         "storage_type": "local", "path_prefix": dir, "interval": "1h", "retain": 1, "test_restore": true,
@@ -68,7 +68,7 @@ async fn snapshot_succeeds_if_old_ones_cannot_be_removed() {
     node.call(Operation::Update, "sys/storage/raft/snapshot-auto/config/daily", config).await;
     let mut taking = SnapshotsInProgress::default();
     let (schedule, status) = node.outcome(&mut taking).await;
-    assert!(status.error.contains("older ones cannot be removed"), "{status:?}");
+    assert!(status.error.contains("not from this cluster"), "{status:?}");
     assert!(status.consecutive_errors == 0 && status.tested && status.succeeded_ms > 0, "{status:?}");
     assert_eq!(schedule.next_ms(&status), status.started_ms + 3_600_000);
 

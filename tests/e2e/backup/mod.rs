@@ -1,5 +1,6 @@
 //! Snapshots, their restore, and the recovery after the loss of the quorum. Read `snapshot` first.
 
+mod deletions;
 mod fixtures;
 mod recover;
 mod restore;

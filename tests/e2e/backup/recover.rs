@@ -23,7 +23,7 @@ async fn raft(cluster: &Cluster, at: usize, command: &str, flags: &[&str], input
     cluster.cli(at).run_with(&args, input.as_bytes()).await.unwrap()
 }
 
-async fn recover(cluster: &Cluster, at: usize, flags: &[&str], input: &str) -> Output {
+pub(super) async fn recover(cluster: &Cluster, at: usize, flags: &[&str], input: &str) -> Output {
     raft(cluster, at, "recover", flags, input).await
 }
 

@@ -38,8 +38,7 @@ fn assert_waits(output: &Output) {
     assert!(output.stderr.starts_with("The node restores the snapshot after you enter"), "{}", output.stderr);
 }
 
-/// Checks that the restore printed nothing.
-/// There was no previous state, and no unseal keys are needed.
+/// Checks that a command printed nothing.
 fn assert_silent(output: &Output) {
     assert_eq!((output.code, output.stdout.as_str(), output.stderr.as_str()), (0, "", ""));
 }

@@ -116,7 +116,7 @@ async fn an_ended_session_keeps_the_input() {
 }
 
 #[tokio::test]
-async fn a_deletion_needs_the_name() {
+async fn an_irreversible_deletion_needs_the_name() {
     let cluster = with_console(one_node()).ready().await.unwrap();
     cluster.at(0).put("app/db", &json!({ "password": "first" })).await.unwrap();
     let mut browser = Browser::logged_in(cluster.at(0), &cluster.keys().root_token).await;
@@ -129,11 +129,11 @@ async fn a_deletion_needs_the_name() {
             .post("/ui/secrets/secret/app/db", &[("action", action), ("version", "1"), ("confirm", name)])
             .await
     };
-    for action in ["delete", "destroy", "delete-all"] {
+    for action in ["destroy", "delete-all"] {
         assert_page(&send(action, "other").await, 400, "Nothing was done");
     }
     for (action, is_readable) in [("delete", false), ("undelete", true), ("destroy", false)] {
-        assert_eq!(send(action, "db").await.status, 303, "{action}");
+        assert_eq!(send(action, if action == "destroy" { "db" } else { "" }).await.status, 303, "{action}");
         assert_eq!(cluster.at(0).get("app/db").await.unwrap().is_some(), is_readable, "{action}");
     }
     assert_page(&send("undelete", "").await, 400, "it is destroyed");
@@ -199,6 +199,19 @@ async fn a_key_goes_through_its_life_cycle() {
         400,
         "was rotated a moment ago",
     );
+}
+
+#[tokio::test]
+async fn rotating_a_wallet_key_needs_its_name() {
+    let cluster = with_console(one_node()).ready().await.unwrap();
+    api(&cluster, "PUT", "sys/mounts/transit", json!({ "type": "transit" })).await;
+    api(&cluster, "PUT", "transit/keys/wallet", json!({ "type": "ecdsa-secp256k1" })).await;
+    let metadata = api(&cluster, "GET", "transit/keys/wallet/metadata", Value::Null).await;
+    let mut browser = Browser::logged_in(cluster.at(0), &cluster.keys().root_token).await;
+    let url = "/ui/keys/transit/wallet";
+    assert_page(&browser.get(url).await, 200, metadata["data"]["ethereum_address"].as_str().unwrap());
+    assert_page(&browser.post(url, &[("action", "rotate")]).await, 400, "Nothing was done");
+    assert_eq!(browser.post(url, &[("action", "rotate"), ("confirm", "wallet")]).await.status, 303);
 }
 
 #[tokio::test]

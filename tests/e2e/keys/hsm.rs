@@ -164,6 +164,39 @@ async fn every_node_encrypts_with_every_version() {
 }
 
 #[tokio::test]
+async fn a_restore_destroys_no_object() {
+    let Some(fixture) = Fixture::new() else { return };
+    let cluster = start(with_hsm(one_node(), &fixture, "10s")).await;
+    let (node, cli) = (cluster.at(0), cluster.cli(0));
+    create(node, "k", "aes256-gcm96").await;
+    let ciphertext = encrypt(node, "k").await;
+    let snapshot = async |command| {
+        assert_eq!(cli.run(&["operator", "raft", "snapshot", command, "a.snap"]).await.unwrap().code, 0);
+    };
+    let keep = async || {
+        data(node, "keys/k/cancel-deletion", json!({})).await;
+        data(node, "keys/k/enable", json!({})).await;
+    };
+    // The deletion of another key shows that the time has passed, and that tasks have run.
+    let wait_for_deletion = async |seconds: u32| {
+        create(node, "clock", "aes256-gcm96").await;
+        let path = format!("transit/keys/clock/scheduled?after={seconds}s");
+        node.call("DELETE", &path, None).await.unwrap().ok().unwrap();
+        let is_gone =
+            || async { if read(node, "keys/clock").await.status == 404 { Ok(()) } else { Err("it exists") } };
+        wait::until("the deletion", 2 * TIMEOUT, is_gone).await.unwrap();
+    };
+    node.call("DELETE", "transit/keys/k/scheduled?after=20s", None).await.unwrap().ok().unwrap();
+    snapshot("save").await;
+    keep().await;
+    wait_for_deletion(20).await;
+    snapshot("restore").await;
+    wait_for_deletion(1).await;
+    keep().await;
+    wait_until_decrypts(node, "k", &ciphertext).await;
+}
+
+#[tokio::test]
 async fn openssl_accepts_signatures_and_public_keys() {
     let Some(fixture) = Fixture::new().filter(|_| is_installed("openssl", "openssl")) else { return };
     let cluster = start(with_hsm(three_nodes(), &fixture, "10s")).await;

@@ -11,6 +11,7 @@ use crate::{
         pipeline::{
             Access, NodeCall, RequestContext, Route, Upload, UseLimit, effect, on_node, route, routes,
         },
+        sys::deletions,
     },
     logical::{
         ApiError, HandlerResult,
@@ -19,6 +20,7 @@ use crate::{
         fields::NoFields,
     },
     secret::{RootKey, SecretString},
+    state::Transaction,
 };
 
 // As in Vault, a policy that names the path is enough, without `sudo`: the tokens of backup jobs
@@ -97,7 +99,21 @@ impl Core {
         };
         self.node.restore_snapshot(restore).await?;
         self.clear_caches();
-        Ok(ResponseBody::NoContent)
+        Ok(ResponseBody::NoContent.with_warnings(self.log_pending_deletions()))
+    }
+
+    /// Logs the deletions of a state that was just restored or recovered, and returns the texts.
+    pub(crate) fn log_pending_deletions(&self) -> Vec<String> {
+        // A node that waits for the unseal keys of its snapshot has not restored it yet.
+        let Ok((unsealed, replica)) = self.open() else { return Vec::new() };
+        let warnings = match deletions::all(&mut Transaction::begin(&unsealed.barrier, &*replica)) {
+            Ok(found) => deletions::warnings(&found),
+            Err(error) => vec![format!("Read sys/pending-deletions, which has failed now: {error}")],
+        };
+        for warning in &warnings {
+            tracing::warn!(warning, "the restored data have a pending deletion");
+        }
+        warnings
     }
 }
 

@@ -246,12 +246,13 @@ fn next_steps(node_id: &str, cluster_id: &str, epoch: u64, external_ca: bool, mo
     };
     let first = format!(
         "\nNode {node_id} is the only voter of cluster {cluster_id}, epoch {epoch}. Next steps:\n\
-         1. Start it and enter the unseal keys (operator unseal). They have not changed.\n{ca}"
+         1. Start it and enter the unseal keys (operator unseal). They have not changed.\n{ca}   \
+         Scheduled deletions wait for their whole period again (read sys/pending-deletions).\n"
     );
     if mode == RecoveryMode::Copy {
         return first
             + "2. Use other addresses and no retry_join. Also use another location for scheduled snapshots,\n   \
-               because it would delete the oldest snapshots of the original cluster.";
+               and no HSM of the original cluster: a key that you delete here is destroyed there.";
     }
     first
         + "2. Delete the data of every other node before it starts again (operator raft rebuild). Start it and enter\n   \

@@ -65,6 +65,8 @@ pub fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
     let response =
         session.upload(target, query, &path, root, upload_progress(std::io::stderr().is_terminal()));
     invocation.ui.progress("");
+    let body =
+        response.as_ref().ok().and_then(|response| serde_json::from_slice::<Value>(&response.body).ok());
     if let Err(error) = response {
         match backup {
             Some(backup) if changed_nothing(error.status()) => drop(std::fs::remove_file(backup)),
@@ -80,10 +82,18 @@ pub fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
     if let Some(warning) = key_warning {
         invocation.ui.warn(&warning);
     }
-    if awaits_unseal_keys(invocation, &session) {
-        let program = invocation.program.command();
+    for warning in body.iter().filter_map(|body| body["warnings"].as_array()).flatten() {
+        invocation.ui.warn(warning.as_str().unwrap_or_default());
+    }
+    let (program, awaits_keys) = (invocation.program.command(), awaits_unseal_keys(invocation, &session));
+    if awaits_keys {
         invocation.ui.error_plain(&format!(
             "The node restores the snapshot after you enter its unseal keys with `{program} operator unseal`. Then enter them on the other nodes."
+        ));
+    }
+    if awaits_keys || !replaces_state {
+        invocation.ui.error_plain(&format!(
+            "Scheduled deletions in the snapshot wait for their whole period again. `{program} read sys/pending-deletions` lists them."
         ));
     }
     if replaces_state {

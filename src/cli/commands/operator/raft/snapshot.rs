@@ -229,7 +229,7 @@ fn facts(backup: &Backup, config: &SealConfig) -> Vec<(&'static str, &'static st
         Some((_, set)) => format!("{} of {} unseal keys", set.threshold, set.shares),
         None => "its seals".to_owned(),
     };
-    vec![
+    let mut facts = vec![
         ("ID", "id", meta.id.as_str().into()),
         ("Size", "size", meta.size.into()),
         ("Index", "index", meta.index.into()),
@@ -244,7 +244,11 @@ fn facts(backup: &Backup, config: &SealConfig) -> Vec<(&'static str, &'static st
         ("Opened By", "opened_by", opened_by.into()),
         ("Rows", "rows", keystead.rows.into()),
         ("State Digest", "digest", keystead.digest.as_str().into()),
-    ]
+    ];
+    if keystead.restored_ms > 0 {
+        facts.push(("Last Restore", "restored", rfc3339(keystead.restored_ms).into()));
+    }
+    facts
 }
 
 fn print(invocation: &mut Invocation<'_, '_>, facts: Vec<(&'static str, &'static str, Value)>) -> i32 {
