@@ -25,7 +25,6 @@ use keystead_raft::Consensus;
 use keystead_storage::RecordKey;
 use parking_lot::Mutex;
 
-pub(crate) use self::sys::access::capabilities::{PolicyCheck, canonical_request_path, check_policies};
 pub use self::{
     background::Progress,
     initial_records::{initial_writes, root_token_writes},

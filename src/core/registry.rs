@@ -145,8 +145,9 @@ pub fn check_feature_level(mount: &MountEntry, feature_level: u32) -> Result<(),
 ///
 /// # Errors
 /// None in practice: the default paths are free.
-pub fn mounts_with_all_auth_methods() -> Result<MountTable, ApiError> {
-    let mut table = MountTable::initial(false);
+pub fn mounts_at_default_paths() -> Result<MountTable, ApiError> {
+    let mut table = MountTable::initial(true);
+    table.enable(MountEntry::new("transit/", "transit", "transit", ""))?;
     for method in AUTH_METHODS {
         let name = method.description().type_name;
         table.enable(mount_settings::auth_mount(&format!("auth/{name}/"), name))?;

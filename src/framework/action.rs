@@ -5,7 +5,7 @@ use super::{
     route::{self, Handler, Route},
 };
 use crate::{
-    logical::{ApiError, HandlerResult, ResponseBody, fields::RequestFields},
+    logical::{ApiError, HandlerResult, RequestPath, ResponseBody, fields::RequestFields},
     state::Preparation,
 };
 
@@ -19,16 +19,14 @@ type Step<T> = &'static (dyn Fn(&EngineRequest<'_>, &mut MountView) -> Result<T,
 pub type Exists = fn(&EngineRequest<'_>, &mut MountView) -> Result<bool, ApiError>;
 
 /// A function that returns the own name of the object that has a name or alias, if there is one.
-pub type FindName = fn(&str, &mut MountView) -> Result<Option<String>, ApiError>;
+pub type FindName = fn(&str, &mut MountView) -> Result<Option<OwnName>, ApiError>;
 
-/// The result of looking up the names in the path of a request.
-pub enum Names {
-    /// All names belong to existing objects, and none is an alias.
-    Own,
-    /// At least one name is unknown, and none is an alias.
-    Unknown,
-    /// At least one name is an alias. The value is the path with all aliases replaced.
-    Replaced(String),
+/// The name under which an object is stored.
+pub enum OwnName {
+    /// A name whose case matters.
+    Exact(String),
+    /// A name whose case does not matter. Policies then ignore it, too.
+    Folded(String),
 }
 
 /// The functions of an [`EngineRoute`].
@@ -101,9 +99,10 @@ impl EngineRoute {
         self
     }
 
-    /// Lets clients use an alias for each segment of the path that is `{name}` or `{..._name}`.
+    /// Lets clients use an alias for each part of the path that is `{name}`, `{..._name}` or `*`.
     ///
-    /// Policies, audit entries and the handler see the name that `find_name` returns.
+    /// Policies, audit entries and the handler see the name that `find_name` returns. A `deny` on the
+    /// alias refuses the request, too.
     pub fn aliases(mut self, find_name: FindName) -> Self {
         self.action.find_name = Some(find_name);
         self
@@ -114,31 +113,36 @@ impl EngineRoute {
         self.action.find_name.is_some()
     }
 
-    /// Looks up the names in the path of a request.
+    /// Replaces the aliases in a path below `mount`. Returns whether all its objects exist.
     ///
     /// # Errors
     /// When the state cannot be read.
     pub fn resolve_aliases(
         &self,
-        request: &EngineRequest<'_>,
+        mount: &str,
+        path: &mut RequestPath,
         view: &mut MountView,
-    ) -> Result<Names, ApiError> {
-        let Some(find_name) = self.action.find_name else { return Ok(Names::Own) };
-        let (mut segments, mut names) = (Vec::new(), Names::Own);
-        for (declared, sent) in self.path.split('/').zip(request.path.split('/')) {
-            let name =
-                if declared.ends_with("name}") { find_name(sent, view)? } else { Some(sent.to_owned()) };
-            if name.is_none() {
-                names = Names::Unknown;
-            }
-            segments.push(name.unwrap_or_else(|| sent.to_owned()));
+    ) -> Result<bool, ApiError> {
+        let Some(find_name) = self.action.find_name else { return Ok(true) };
+        let below = path.as_str().strip_prefix(mount).unwrap_or_default();
+        let sent = below.splitn(self.path.split('/').count(), '/');
+        let (mut segments, mut folded_from, mut all_exist) = (Vec::new(), None, true);
+        for (declared, sent) in self.path.split('/').zip(sent) {
+            let is_name = declared.ends_with("name}") || declared == "*";
+            segments.push(match if is_name { find_name(sent, view)? } else { None } {
+                Some(OwnName::Exact(name)) => name,
+                Some(OwnName::Folded(name)) => {
+                    folded_from.get_or_insert(mount.matches('/').count() + segments.len());
+                    name
+                }
+                None => {
+                    all_exist &= !is_name;
+                    sent.to_owned()
+                }
+            });
         }
-        let path = segments.join("/");
-        Ok(if path == request.path {
-            names
-        } else {
-            Names::Replaced(format!("{}{path}", request.mount.path))
-        })
+        path.set_own_names(format!("{mount}{}", segments.join("/")), folded_from);
+        Ok(all_exist)
     }
 
     /// Whether a request creates its object. False for a route without [`exists`](Self::exists).

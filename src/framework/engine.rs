@@ -1,11 +1,13 @@
 //! The trait of secrets engines, and the request that they get.
 
 use serde::Serialize;
+use serde_json::{Map, Value};
 
 use super::{EngineRoute, MountView, dispatch, route};
 use crate::{
     config::LockoutConfig,
-    logical::{ApiError, HandlerResult, Operation, Request, ResponseBody},
+    logical::{ApiError, HandlerResult, Operation, Request, RequestPath, ResponseBody},
+    policy::{Acl, AclRequest, Capability},
     secret::{SecretBytes, SecretString},
     state::{LeaseLimits, ListEntry, MountEntry},
     token::{TokenHash, TokenRecord, Unsealed, token_hash},
@@ -42,7 +44,8 @@ pub trait Engine: Sync {
 
     /// Returns the stored form of the name in `<folder>/<name>`. `None` if it has only one form.
     ///
-    /// Clients can spell some names in several ways. Policies are checked against the stored form.
+    /// Clients can spell some names in several ways. Policies are checked against the stored form,
+    /// and ignore the case of such a name and of the segments after it.
     fn canonical_name(&self, _folder: &str, _name: &str) -> Option<String> {
         None
     }
@@ -100,6 +103,8 @@ pub struct EngineRequest<'a> {
     pub(super) unsealed: &'a Unsealed,
     /// Token of the client. `None` on public paths and for logins.
     pub caller: Option<&'a TokenRecord>,
+    /// The policies of that token. `None` if the route needs none, or a KES policy has allowed the call.
+    pub acl: Option<&'a Acl>,
     /// Lockout settings of the configuration file, which apply unless the mount was tuned.
     pub lockout: LockoutConfig,
     /// The `api_addr` of this node.
@@ -125,6 +130,7 @@ impl<'a> EngineRequest<'a> {
             limits,
             unsealed,
             caller: None,
+            acl: None,
             lockout: LockoutConfig::default(),
             api_addr: "",
             route: "",
@@ -143,6 +149,33 @@ impl<'a> EngineRequest<'a> {
         let param = route::params(self.route, self.path).find(|(param, _)| *param == name);
         debug_assert!(param.is_some(), "{} has no {name}", self.route);
         param.map_or("", |(_, value)| value)
+    }
+
+    /// Whether the caller has a capability on another path below the mount.
+    ///
+    /// It is for a name that only the handler knows. Declare others with [`Route::also`].
+    ///
+    /// [`Route::also`]: route::Route::also
+    pub fn caller_may(&self, capability: Capability, path: &str) -> bool {
+        self.acl.is_none_or(|acl| acl.grants(capability, &self.full_path(path)))
+    }
+
+    /// Whether the policies of the caller allow a POST with these fields to a path below the mount.
+    pub fn caller_may_write(&self, path: &str, data: &Map<String, Value>) -> bool {
+        let (operation, path) = (Operation::Update, &self.full_path(path));
+        let request =
+            AclRequest { operation, creates: false, path, data, wrap_ttl_s: self.original.wrap_ttl_s };
+        self.acl.is_none_or(|acl| acl.authorize(&request).allowed())
+    }
+
+    /// Whether the policies of the caller deny this name in a folder below the mount.
+    pub fn is_name_denied(&self, folder: &str, name: &str) -> bool {
+        let path = |name: &str| self.full_path(&format!("{folder}/{name}"));
+        self.acl.is_some_and(|acl| acl.denial_of_name(name, path).is_some())
+    }
+
+    fn full_path(&self, below: &str) -> RequestPath {
+        RequestPath::for_policies(format!("{}{below}", self.mount.path))
     }
 
     /// Whether the path names a folder, which is also true for the mount itself.

@@ -17,12 +17,12 @@ mod token_params;
 mod view;
 
 pub use self::{
-    action::{EngineRoute, Names, dispatch, reads, writes},
+    action::{EngineRoute, OwnName, dispatch, reads, writes},
     auth_method::{AuthMethod, Login, login_response, renew_groups},
     engine::{Description, Engine, EngineRequest, list_response, to_json_bytes},
     http_client::{HttpClient, HttpError},
     login_log::LoginLog,
-    route::{Access, route},
+    route::{Access, Also, route},
     token_params::{TokenFields, TokenParams, check_cidrs},
     view::MountView,
 };

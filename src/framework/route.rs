@@ -8,9 +8,12 @@
 //! where the request runs, whatever its HTTP method. The type of its second parameter declares the
 //! fields of the request: see [`crate::logical::fields`].
 
-use crate::logical::{
-    ApiError, Operation, Request, ResponseBody,
-    fields::{FieldList, RequestFields},
+use crate::{
+    logical::{
+        ApiError, Operation, Request, ResponseBody,
+        fields::{FieldList, RequestFields},
+    },
+    policy::Capability,
 };
 
 /// Which callers may use an endpoint. Engines use the first four.
@@ -34,6 +37,21 @@ pub enum Access {
     ClusterMember,
     /// The route of the mounted engine decides. A path without such a route needs a token.
     OfEngine,
+}
+
+/// A further right that an endpoint needs, on another path than its own.
+///
+/// For an engine, that path is below the mount. `{name}` is a value from the path of the request.
+/// `<field>` at the end stands for each value of a field of the request.
+#[derive(Debug, Clone, Copy)]
+pub enum Also {
+    /// This capability. It is the one that Vault demands for the same effect.
+    Needs(Capability, &'static str),
+    /// This capability, if only a wildcard grants the endpoint. A policy that was written for Vault
+    /// does not know the endpoint. One that names it needs nothing more.
+    NeedsIfWildcard(Capability, &'static str),
+    /// No `deny` for this name. One for its whole folder does not count, as in Vault.
+    NoDeny(&'static str),
 }
 
 /// A function that handles requests, with the fields that it takes.
@@ -75,6 +93,8 @@ pub struct Route<A> {
     pub ignores_field_case: bool,
     /// Whether an operator can let a node without a quorum serve it, from an older state.
     pub works_without_quorum: bool,
+    /// The rights that it needs on other paths.
+    pub further_rights: &'static [Also],
 }
 
 /// Declares an endpoint.
@@ -94,10 +114,18 @@ pub fn route<A>(
         warns_of_unknown_fields: true,
         ignores_field_case: false,
         works_without_quorum: false,
+        further_rights: &[],
     }
 }
 
 impl<A> Route<A> {
+    /// Declares rights on other paths: for an endpoint that Vault lacks, and for names in the body.
+    #[must_use]
+    pub fn also(mut self, further_rights: &'static [Also]) -> Self {
+        self.further_rights = further_rights;
+        self
+    }
+
     /// Lets a node without a quorum serve the route, if `sys/config/reads-without-quorum` names its mount.
     ///
     /// It is for reads that create nothing. A ciphertext, for example, could have a destroyed key.

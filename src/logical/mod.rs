@@ -21,8 +21,9 @@ mod timestamp;
 pub mod uuid;
 
 pub use self::credential::{Credential, KesCredential, SigV4Credential};
+pub use self::path::MAX_PATH_SEGMENTS;
 #[cfg(test)]
-pub use self::path::{MAX_PATH_BYTES, MAX_PATH_SEGMENTS, MAX_SEGMENT_BYTES};
+pub use self::path::{MAX_PATH_BYTES, MAX_SEGMENT_BYTES};
 pub use self::{
     error::{ApiError, KeyErrorCode},
     glob::glob_matches,

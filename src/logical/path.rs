@@ -42,13 +42,18 @@ pub enum RequestPathError {
 /// It is empty for `/v1/` itself.
 ///
 /// Some things have several names, see [`canonical`](crate::core::pipeline::canonical). A policy must permit
-/// both the canonical path and the path as sent. Everything else uses the canonical path.
+/// both the canonical path and the path as sent, or at least not deny the alias that was sent.
+/// Everything else uses the canonical path.
 #[derive(Clone, PartialEq, Eq)]
 pub struct RequestPath {
     /// The canonical path.
     text: String,
     /// The path as sent, if it differs from the canonical one.
     sent: Option<Box<str>>,
+    /// The canonical path before its aliases were replaced, if it had any.
+    with_aliases: Option<Box<str>>,
+    /// Index of the segment at which a name begins whose case does not matter.
+    folded_from: Option<usize>,
 }
 
 // A path can contain the name of a secret, so `Debug` does not print it.
@@ -88,7 +93,12 @@ impl RequestPath {
                 return Err(RequestPathError::TooLong);
             }
         }
-        Ok(Self { text, sent: None })
+        Ok(Self::for_policies(text))
+    }
+
+    /// Creates a path that only policies are asked about, so it need not be valid.
+    pub fn for_policies(text: String) -> Self {
+        Self { text, sent: None, with_aliases: None, folded_from: None }
     }
 
     /// Returns the canonical path. For a LIST request, it ends with a slash.
@@ -106,11 +116,30 @@ impl RequestPath {
         self.sent.as_deref()
     }
 
-    /// Replaces the canonical path.
-    pub fn set_canonical(&mut self, canonical: String) {
+    /// Returns the canonical path with the aliases that the client has sent, if it has sent any.
+    pub fn with_aliases(&self) -> Option<&str> {
+        self.with_aliases.as_deref()
+    }
+
+    /// Returns the index of the segment from which policies ignore the case, if there is one.
+    pub fn folded_from(&self) -> Option<usize> {
+        self.folded_from
+    }
+
+    /// Replaces the canonical path by another spelling, whose case does not matter from a segment on.
+    pub fn set_canonical(&mut self, canonical: String, folded_from: Option<usize>) {
         let before = std::mem::replace(&mut self.text, canonical);
         let sent = self.sent.take().unwrap_or_else(|| before.into_boxed_str());
         self.sent = (*sent != *self.text).then_some(sent);
+        (self.with_aliases, self.folded_from) = (None, folded_from);
+    }
+
+    /// Replaces the canonical path by one that has the stored names of its objects.
+    pub fn set_own_names(&mut self, own: String, folded_from: Option<usize>) {
+        let with_aliases =
+            self.with_aliases.take().or_else(|| (own != self.text).then(|| self.as_str().into()));
+        self.set_canonical(own, folded_from.or(self.folded_from));
+        self.with_aliases = with_aliases;
     }
 
     /// Whether the path ends with a slash.

@@ -5,13 +5,13 @@
 //! combined, and `deny` takes precedence.
 //!
 //! A request is permitted if both the rule for its canonical path and the rule for its path as sent
-//! permit it.
+//! permit it. For an alias in the path, it is enough that no rule denies it.
 
 use std::{
     borrow::Cow,
     cmp::Reverse,
     collections::{BTreeMap, HashMap},
-    sync::Arc,
+    sync::{Arc, OnceLock},
 };
 
 use serde_json::{Map, Value};
@@ -19,9 +19,9 @@ use serde_json::{Map, Value};
 use super::{
     param,
     parse::{Capability, CapabilitySet, Policy, Rule, add_values, smaller_limit},
-    template,
+    template::{self, Resolved},
 };
-use crate::logical::{Operation, RequestPath};
+use crate::logical::{MAX_PATH_SEGMENTS, Operation, RequestPath};
 
 /// Endpoints whose paths name a mount or audit device.
 /// These names are stored with a trailing slash, and a rule may contain it.
@@ -54,6 +54,8 @@ pub enum Reason {
     Denied,
     /// Denied: the rule lacks the capability.
     Lacks(Capability),
+    /// Denied: the request also needs this capability on another path.
+    LacksElsewhere(Capability, String),
     /// Denied: the rule requires a wrapped response.
     Wrapping {
         /// Minimum lifetime of the wrapping token in seconds.
@@ -97,6 +99,9 @@ impl AclDecision<'_> {
             Reason::Denied => "the rule has the capability deny".to_owned(),
             Reason::Lacks(capability) => {
                 format!("the rule does not have the capability {}", capability.name())
+            }
+            Reason::LacksElsewhere(capability, path) => {
+                format!("the request also needs the capability {} on {path}", capability.name())
             }
             Reason::Wrapping { min_s, max_s } => {
                 let most = if *max_s == 0 { String::new() } else { format!(" and at most {max_s} seconds") };
@@ -177,6 +182,26 @@ pub struct Acl {
     /// Whether the entity of the token is disabled or deleted. The list then permits nothing.
     pub is_entity_refused: bool,
     root: bool,
+    rules: Rules,
+    /// The rules with the values of their templates. Empty if no pattern has a capital letter.
+    with_capitals: Vec<Applied>,
+    /// These rules in lower case from a segment on, by the index of that segment.
+    folded: Vec<OnceLock<Box<Rules>>>,
+    /// Number of rules in the merged policies.
+    count: usize,
+}
+
+/// A rule of a policy, with the values of its templates.
+struct Applied {
+    policy: String,
+    rule: Rule,
+    /// Whether it is a `deny` with wildcards in place of its templates.
+    is_for_all_values: bool,
+}
+
+/// Merged rules, indexed by their patterns.
+#[derive(Default)]
+struct Rules {
     exact: HashMap<String, Merged>,
     /// Rules with a trailing `*`, by the text before it.
     prefixes: HashMap<String, Merged>,
@@ -186,83 +211,47 @@ pub struct Acl {
     /// `deny` rules with a template that has no value. They take precedence over all other rules,
     /// because the rule with the value could be the most specific one.
     unresolved_denies: Vec<Wild>,
-    /// Number of rules in the merged policies.
-    rules: usize,
 }
 
 impl Acl {
     /// Merges policies to an access control list. `resolve` returns the values of their templates.
     /// Templates have names such as `identity.entity.id`. See [`template`] for the rules.
     pub fn new(policies: &[Arc<Policy>], resolve: impl Fn(&str) -> Option<String>) -> Self {
-        let mut merged: BTreeMap<String, Merged> = BTreeMap::new();
-        let mut unresolved_denies = Vec::new();
-        for policy in policies {
-            for rule in &policy.rules {
-                let resolved = template::resolved(&policy.name, rule, &resolve);
-                let is_unresolved = resolved.is_none();
-                let path = match resolved {
-                    Some(path) => path,
-                    None if rule.denies() => template::for_all_values(rule, &resolve),
-                    None => continue,
-                };
-                let path = with_lowercase_name(&path).into_owned();
-                let bare = path.strip_suffix('/').filter(|bare| {
-                    rule.denies() && MOUNT_ENDPOINTS.iter().any(|endpoint| bare.starts_with(endpoint))
-                });
-                let of_names = rule.denies().then(|| only_names(&path)).flatten();
-                for path in bare.map(str::to_owned).into_iter().chain(of_names).chain([path.clone()]) {
-                    let entry = merged.entry(path.clone()).or_insert_with(|| Merged {
-                        rule: Rule { path, ..Rule::default() },
-                        ..Merged::default()
-                    });
-                    merge(&mut entry.rule, rule);
-                    entry.sources.push((policy.name.clone(), rule.line));
-                    entry.grants.push(rule.capabilities);
-                    if is_unresolved {
-                        let sources = vec![(policy.name.clone(), rule.line)];
-                        let grants = vec![rule.capabilities];
-                        unresolved_denies.push(Wild::new(Merged {
-                            rule: entry.rule.clone(),
-                            sources,
-                            grants,
-                        }));
-                    }
+        let mut applied = Vec::new();
+        for (policy, rule) in
+            policies.iter().flat_map(|policy| policy.rules.iter().map(move |rule| (policy, rule)))
+        {
+            let (rule, is_for_all_values) = match template::resolved(&policy.name, rule, &resolve) {
+                Resolved::Path(path) => (Rule { path, ..rule.clone() }, false),
+                _ if rule.denies() => {
+                    (Rule { path: template::for_all_values(rule, &resolve), ..rule.clone() }, true)
                 }
-            }
+                Resolved::Refused(path) => (Rule { path, line: rule.line, ..Rule::default() }, false),
+                Resolved::Missing => continue,
+            };
+            applied.push(Applied { policy: policy.name.clone(), rule, is_for_all_values });
         }
-        let mut acl = Self {
+        let (rules, count) = (Rules::new(&applied, None), applied.len());
+        let has_capitals = applied.iter().any(|one| one.rule.path != one.rule.path.to_lowercase());
+        let (with_capitals, folded) = match has_capitals {
+            true => (applied, (0..=MAX_PATH_SEGMENTS).map(|_| OnceLock::new()).collect()),
+            false => Default::default(),
+        };
+        let root = policies.iter().any(|policy| policy.name == "root");
+        Self {
             identity_policies: Vec::new(),
             is_entity_refused: false,
-            root: policies.iter().any(|policy| policy.name == "root"),
-            exact: HashMap::new(),
-            prefixes: HashMap::new(),
-            lengths: Vec::new(),
-            wild: Vec::new(),
-            unresolved_denies,
-            rules: policies.iter().map(|policy| policy.rules.len()).sum(),
-        };
-        for (path, merged) in merged {
-            let bare = path.strip_suffix('*');
-            let has_plus = path.split('/').any(|segment| segment == "+");
-            match bare {
-                _ if has_plus => acl.wild.push(Wild::new(merged)),
-                Some(prefix) => {
-                    acl.lengths.push(prefix.len());
-                    acl.prefixes.insert(prefix.to_owned(), merged);
-                }
-                None => {
-                    acl.exact.insert(path, merged);
-                }
-            }
+            root,
+            rules,
+            with_capitals,
+            folded,
+            count,
         }
-        acl.lengths.sort_unstable_by(|a, b| b.cmp(a));
-        acl.lengths.dedup();
-        acl
     }
 
     /// Number of rules in the merged policies.
     pub fn rules(&self) -> usize {
-        self.rules
+        self.count
     }
 
     /// Whether the token has the policy `root`.
@@ -270,30 +259,54 @@ impl Acl {
         self.root
     }
 
+    /// Whether the policies grant a capability on a path, in all its forms.
+    pub fn grants(&self, capability: Capability, path: &RequestPath) -> bool {
+        let on = |form: &str| self.rule(path, form, form.ends_with('/')).map(|merged| &merged.rule);
+        let grants =
+            |form| on(form).is_some_and(|rule| !rule.denies() && rule.capabilities.contains(capability));
+        self.root
+            || grants(path.as_str())
+                && match path.with_aliases() {
+                    Some(aliased) => {
+                        [aliased, path.sent()].iter().all(|form| !on(form).is_some_and(Rule::denies))
+                    }
+                    None => path.sent_if_different().is_none_or(grants),
+                }
+    }
+
     /// Returns the names of the capabilities that the policies grant on a path.
+    #[cfg(test)]
     pub fn capabilities(&self, path: &RequestPath) -> Vec<&'static str> {
-        if self.root {
-            return vec!["root"];
-        }
-        let of = |path: &str| {
-            let rule = self.rule(path, path.ends_with('/'));
-            rule.map_or(CapabilitySet::default(), |merged| merged.rule.capabilities)
+        let granted = Capability::ALL.into_iter().filter(|one| self.grants(*one, path));
+        if self.root { vec!["root"] } else { granted.collect::<CapabilitySet>().names() }
+    }
+
+    /// Returns the `deny` for a name in a folder, unless the whole folder is denied.
+    ///
+    /// `path` returns the path of a name.
+    pub fn denial_of_name(&self, name: &str, path: impl Fn(&str) -> RequestPath) -> Option<AclDecision<'_>> {
+        let denial = |name: &str| {
+            let path = path(name);
+            self.rule(&path, path.as_str(), false).filter(|merged| merged.rule.denies() && !self.root)
         };
-        let canonical = of(path.as_str());
-        path.sent_if_different().map_or(canonical, |sent| canonical.intersection(of(sent))).names()
+        // No rule can name a control character.
+        let (of_name, of_folder) = (denial(name)?, denial("\u{1}"));
+        of_folder
+            .is_none_or(|of_folder| !std::ptr::eq(of_folder, of_name))
+            .then(|| of_name.decision(Reason::Denied))
     }
 
     /// Returns the patterns without wildcards, with the names of their capabilities.
     pub fn exact_rules(&self) -> Vec<(String, Vec<&'static str>)> {
-        let patterns = self.exact.iter();
+        let patterns = self.rules.exact.iter();
         patterns.map(|(path, merged)| (path.clone(), merged.rule.capabilities.names())).collect()
     }
 
     /// Returns the patterns with wildcards, with the names of their capabilities.
     /// A trailing `*` is omitted, as in Vault.
     pub fn glob_rules(&self) -> Vec<(String, Vec<&'static str>)> {
-        let prefixes = self.prefixes.iter().map(|(path, merged)| (path.clone(), merged));
-        let wild = self.wild.iter().map(|wild| (wild.merged.rule.path.clone(), &wild.merged));
+        let prefixes = self.rules.prefixes.iter().map(|(path, merged)| (path.clone(), merged));
+        let wild = self.rules.wild.iter().map(|wild| (wild.merged.rule.path.clone(), &wild.merged));
         prefixes.chain(wild).map(|(path, merged)| (path, merged.rule.capabilities.names())).collect()
     }
 
@@ -302,11 +315,11 @@ impl Acl {
         if self.root {
             return true;
         }
-        let open = |merged: &Merged| !merged.rule.denies();
+        let open = |merged: &Merged| merged.rule.capabilities.names() != [Capability::Deny.name()];
         let related = |pattern: &str| pattern.starts_with(prefix) || prefix.starts_with(pattern);
-        self.exact.iter().any(|(path, merged)| path.starts_with(prefix) && open(merged))
-            || self.prefixes.iter().any(|(path, merged)| related(path) && open(merged))
-            || self.wild.iter().any(|wild| open(&wild.merged) && wild.may_match_below(prefix))
+        self.rules.exact.iter().any(|(path, merged)| path.starts_with(prefix) && open(merged))
+            || self.rules.prefixes.iter().any(|(path, merged)| related(path) && open(merged))
+            || self.rules.wild.iter().any(|wild| open(&wild.merged) && wild.may_match_below(prefix))
     }
 
     /// Checks whether the policies permit a request.
@@ -321,6 +334,10 @@ impl Acl {
         }
         let canonical = self.authorize_path(request.path.as_str(), request);
         let Some(sent) = request.path.sent_if_different() else { return canonical };
+        if let Some(aliased) = request.path.with_aliases() {
+            let mut others = [aliased, sent].into_iter().map(|form| self.authorize_path(form, request));
+            return others.find(|other| other.reason == Reason::Denied).unwrap_or(canonical);
+        }
         let sent = self.authorize_path(sent, request);
         let sudo = canonical.sudo && sent.sudo;
         AclDecision { sudo, ..if canonical.allowed() { sent } else { canonical } }
@@ -331,7 +348,7 @@ impl Acl {
         if self.root {
             return vec!["root".to_owned()];
         }
-        let merged = self.rule(path.as_str(), operation == Operation::List);
+        let merged = self.rule(path, path.as_str(), operation == Operation::List);
         let Some((merged, needed)) = merged.zip(needed_capability(operation, creates)) else {
             return Vec::new();
         };
@@ -343,23 +360,76 @@ impl Acl {
     }
 
     /// Checks whether the rule for `path` permits a request.
-    /// `path` is one of the two forms of its path.
+    /// `path` is one of the forms of its path.
     fn authorize_path(&self, path: &str, request: &AclRequest<'_>) -> AclDecision<'_> {
-        let Some(merged) = self.rule(path, request.operation == Operation::List) else {
+        let Some(merged) = self.rule(request.path, path, request.operation == Operation::List) else {
             return AclDecision { reason: Reason::NoRule, sudo: false, pattern: None, sources: &[] };
         };
-        AclDecision {
-            reason: check_rule(&merged.rule, request),
-            sudo: merged.rule.capabilities.contains(Capability::Sudo),
-            pattern: Some(&merged.rule.path),
-            sources: &merged.sources,
+        merged.decision(check_rule(&merged.rule, request))
+    }
+
+    /// Returns the merged rule that applies to one form of a path. `list` is true for a LIST request.
+    fn rule(&self, path: &RequestPath, form: &str, list: bool) -> Option<&Merged> {
+        let folded = path.folded_from().and_then(|segment| self.folded.get(segment));
+        let rules = folded.map_or(&self.rules, |rules| {
+            rules.get_or_init(|| Box::new(Rules::new(&self.with_capitals, path.folded_from())))
+        });
+        rules.rule(&fold(form, path.folded_from()), list)
+    }
+}
+
+impl Merged {
+    fn decision(&self, reason: Reason) -> AclDecision<'_> {
+        let sudo = self.rule.capabilities.contains(Capability::Sudo);
+        AclDecision { reason, sudo, pattern: Some(&self.rule.path), sources: &self.sources }
+    }
+
+    fn add(&mut self, Applied { policy, rule, .. }: &Applied) {
+        merge(&mut self.rule, rule);
+        self.sources.push((policy.clone(), rule.line));
+        self.grants.push(rule.capabilities);
+    }
+}
+
+impl Rules {
+    /// Merges rules with equal patterns. From the segment `folded_from` on, their case is ignored.
+    fn new(applied: &[Applied], folded_from: Option<usize>) -> Self {
+        let (mut rules, mut by_pattern) = (Self::default(), BTreeMap::new());
+        let empty = |path: &str| Merged {
+            rule: Rule { path: path.to_owned(), ..Rule::default() },
+            ..Merged::default()
+        };
+        for one in applied {
+            let path = fold(&one.rule.path, folded_from);
+            let bare = path.strip_suffix('/').filter(|bare| {
+                one.rule.denies() && MOUNT_ENDPOINTS.iter().any(|endpoint| bare.starts_with(endpoint))
+            });
+            for path in bare.into_iter().chain([&*path]) {
+                by_pattern.entry(path.to_owned()).or_insert_with(|| empty(path)).add(one);
+                if one.is_for_all_values {
+                    let mut alone = empty(path);
+                    alone.add(one);
+                    rules.unresolved_denies.push(Wild::new(alone));
+                }
+            }
         }
+        for (path, merged) in by_pattern {
+            if path.split('/').any(|segment| segment == "+") {
+                rules.wild.push(Wild::new(merged));
+            } else if let Some(prefix) = path.strip_suffix('*') {
+                rules.lengths.push(prefix.len());
+                rules.prefixes.insert(prefix.to_owned(), merged);
+            } else {
+                rules.exact.insert(path, merged);
+            }
+        }
+        rules.lengths.sort_unstable_by(|a, b| b.cmp(a));
+        rules.lengths.dedup();
+        rules
     }
 
     /// Returns the merged rule that applies to a path. `list` is true for a LIST request.
     fn rule(&self, path: &str, list: bool) -> Option<&Merged> {
-        let path = with_lowercase_name(path);
-        let path: &str = &path;
         if let Some(denied) = self.unresolved_deny(path) {
             return Some(denied);
         }
@@ -529,23 +599,10 @@ fn merge(into: &mut Rule, rule: &Rule) {
     into.required_parameters.extend(rule.required_parameters.iter().cloned());
 }
 
-/// Returns a path or pattern with the name of an entity or group in lower case.
-///
-/// All spellings name the same one, so a rule must apply to all of them.
-fn with_lowercase_name(path: &str) -> Cow<'_, str> {
-    let below = path.strip_prefix("identity/").and_then(|below| below.split_once('/'));
-    match below.and_then(|(_, rest)| rest.strip_prefix("name/")) {
+/// Returns a path or pattern in lower case from the segment with the index `from` on.
+fn fold(path: &str, from: Option<usize>) -> Cow<'_, str> {
+    match from.and_then(|from| path.splitn(from + 1, '/').nth(from)) {
         Some(name) => Cow::Owned(format!("{}{}", &path[..path.len() - name.len()], name.to_lowercase())),
         None => Cow::Borrowed(path),
     }
-}
-
-/// Narrows a pattern such as `identity/+/+/Admin` to the names of entities and groups, in lower case.
-///
-/// Requests have such names in lower case, so the pattern itself does not match them.
-fn only_names(pattern: &str) -> Option<String> {
-    let parts: Vec<&str> = pattern.splitn(4, '/').collect();
-    let ["identity" | "+", kind, "name" | "+", name] = parts[..] else { return None };
-    let lowercase = name.to_lowercase();
-    (lowercase != name).then(|| format!("identity/{kind}/name/{lowercase}"))
 }

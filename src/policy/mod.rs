@@ -22,7 +22,7 @@ mod model_tests;
 #[cfg(test)]
 mod tests;
 
-pub use acl::{Acl, AclDecision, AclRequest};
+pub use acl::{Acl, AclDecision, AclRequest, Reason};
 pub use cache::{EPOCH_PATH, PolicyCache};
 pub use param::FORMER_NAMES;
 pub use parse::{Capability, Policy, Rule};

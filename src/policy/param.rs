@@ -38,11 +38,15 @@ const OTHER_NAMES: [(&str, &str); 7] = [
     ("token_num_uses", "num_uses"),
 ];
 
-/// Returns the other names of a field at a path. Only fields of `auth/` and `sys/` have them.
+/// Fields of `identity/` that have two names.
+const IDENTITY_NAMES: [(&str, &str); 1] = [("canonical_id", "entity_id")];
+
+/// Returns the other names of a field at a path. Only fields of `auth/`, `sys/` and `identity/` have them.
 pub fn other_names<'a>(path: &str, name: &'a str) -> impl Iterator<Item = &'a str> + use<'a> {
-    let pairs = match path.starts_with("auth/") || path.starts_with("sys/") {
-        true => [&FORMER_NAMES[..], &OTHER_NAMES],
-        false => [&[][..], &[]],
+    let pairs = match path.split('/').next() {
+        Some("auth" | "sys") => [&FORMER_NAMES[..], &OTHER_NAMES],
+        Some("identity") => [&IDENTITY_NAMES[..], &[]],
+        _ => [&[][..], &[]],
     };
     pairs.into_iter().flatten().filter_map(move |(one, other)| match name {
         _ if name == *one => Some(*other),

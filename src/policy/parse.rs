@@ -97,12 +97,6 @@ impl CapabilitySet {
         Self(self.0 | other.0)
     }
 
-    /// Returns the capabilities that are in both sets, and `deny` if it is in one of them.
-    #[must_use]
-    pub fn intersection(self, other: Self) -> Self {
-        Self(self.0 & other.0 | (self.0 | other.0) & 1 << Capability::Deny as u8)
-    }
-
     /// Names of the capabilities in alphabetical order.
     /// Only `deny` if the set contains it or is empty.
     pub fn names(self) -> Vec<&'static str> {

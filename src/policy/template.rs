@@ -2,7 +2,8 @@
 //!
 //! Clients can influence the values, so a value must never widen a rule:
 //!
-//! - A rule grants nothing if a value is missing, or could act as a wildcard or a list.
+//! - A rule is dropped if a value is missing, as in Vault.
+//! - A rule grants nothing if a value could act as a wildcard or a list. It still hides broader rules.
 //! - A value with `/` grants access only if the rule has [`ALLOW_SLASHES`].
 //! - A `deny` is never dropped. Without a usable value it applies to all values.
 
@@ -10,31 +11,36 @@ use keystead_limits::LogRateLimiter;
 
 use super::parse::{ALLOW_SLASHES, Rule};
 
-/// Returns the path of a rule with the values of its templates. `None` if one cannot be used.
-pub(super) fn resolved(
-    policy: &str,
-    rule: &Rule,
-    resolve: &impl Fn(&str) -> Option<String>,
-) -> Option<String> {
-    let mut out = String::new();
+/// The path of a rule with the values of its templates.
+pub enum Resolved {
+    /// The rule applies to this path.
+    Path(String),
+    /// Vault would apply the rule to this path, but one of the values could widen it.
+    Refused(String),
+    /// A template has no value.
+    Missing,
+}
+
+/// Replaces the templates in the path of a rule. `resolve` returns the value of a template.
+pub fn resolved(policy: &str, rule: &Rule, resolve: &impl Fn(&str) -> Option<String>) -> Resolved {
+    let (mut out, mut is_refused) = (String::new(), false);
     let mut rest = rule.path.as_str();
     while let Some((before, after)) = rest.split_once("{{") {
-        let (name, after) = after.split_once("}}")?;
-        let value = resolve(name.trim())?;
+        let Some((name, after)) = after.split_once("}}") else { return Resolved::Missing };
+        let Some(value) = resolve(name.trim()) else { return Resolved::Missing };
         // A `+` within a segment is no wildcard, but it can lower the rank of a `deny`.
         if !value.split('/').all(is_plain) || (rule.denies() && value.contains('+')) {
-            return None;
-        }
-        if value.contains('/') && !rule.allows_slashes && !rule.denies() {
+            is_refused = true;
+        } else if value.contains('/') && !rule.allows_slashes && !rule.denies() {
             log_slash(policy, rule);
-            return None;
+            is_refused = true;
         }
         out.push_str(before);
         out.push_str(&value);
         rest = after;
     }
     out.push_str(rest);
-    Some(out)
+    if is_refused { Resolved::Refused(out) } else { Resolved::Path(out) }
 }
 
 /// Whether a segment of a value matches only itself.

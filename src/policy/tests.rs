@@ -178,7 +178,7 @@ fn both_forms_of_a_path_must_be_permitted() {
         ("users/Guest", "users/guest", true, false),
     ] {
         let mut both = path(sent);
-        both.set_canonical(canonical.to_owned());
+        both.set_canonical(canonical.to_owned(), None);
         let decision = acl.authorize(&AclRequest {
             operation: Operation::Read,
             creates: false,
@@ -358,6 +358,27 @@ fn case_03_template_values_never_widen_a_policy() {
             assert!(!reads(&acl, path), "{value:?} {path}");
         }
     }
+}
+
+#[test]
+fn rule_with_a_refused_value_still_hides_broader_rules() {
+    let text = r#"path "kv/*" { capabilities = ["read", "update"] }
+                  path "kv/approvals/{{identity.entity.name}}/*" { capabilities = ["read"] }"#;
+    let policies = [Arc::new(Policy::parse("p", text).unwrap())];
+    for team in ["acme/shop", "Doe, Bob", "a{b}"] {
+        let acl = Acl::new(&policies, |_| Some(team.to_owned()));
+        assert!(!allowed(&acl, Operation::Update, &format!("kv/approvals/{team}/x"), json!({})), "{team}");
+        assert!(reads(&acl, "kv/approvals/other/x"), "{team}");
+    }
+    assert!(reads(&Acl::new(&policies, |_| None), "kv/approvals/any/x"), "a rule without a value is dropped");
+}
+
+#[test]
+fn denied_canonical_id_denies_entity_id() {
+    let acl = acl(&[
+        r#"path "identity/*" { capabilities = ["update"] denied_parameters = { canonical_id = ["a"] } }"#,
+    ]);
+    assert!(!allowed(&acl, Operation::Update, "identity/entity-alias", json!({ "entity_id": "a" })));
 }
 
 #[test]

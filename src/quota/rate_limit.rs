@@ -227,7 +227,8 @@ impl RateLimiter {
 /// Creates the error for a client that exceeds a rate limit quota.
 pub fn rate_limit_error(request: &Request, retry_after_s: u64) -> ApiError {
     ApiError::RateLimited {
-        path: request.path.as_str().to_owned(),
+        // The name behind an alias is not for every client.
+        path: request.path.with_aliases().unwrap_or(request.path.as_str()).to_owned(),
         retry_after_s: u32::try_from(retry_after_s).unwrap_or(u32::MAX),
     }
 }

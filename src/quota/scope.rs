@@ -152,7 +152,7 @@ mod tests {
         let mut mounts = MountTable::initial(true);
         mounts.enable(MountEntry::new("auth/approle/", "approle", "approle", "")).unwrap();
         let mut fields: ScopeFields = parse(&text_to_map(data).unwrap()).unwrap();
-        let path = canonical_path(fields.path.trim_start_matches('/'), Operation::Update, Some(&mounts));
+        let path = canonical_path(fields.path.trim_start_matches('/'), Operation::Update, Some(&mounts)).0;
         fields.path = path.into_owned();
         Scope::parse(&fields, &mounts).map_err(|error| error.to_string())
     }

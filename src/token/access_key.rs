@@ -7,9 +7,12 @@ use bincode::{Decode, Encode};
 use hmac::{Hmac, KeyInit, Mac};
 use sha2::Sha256;
 
-use super::{TokenRecord, random_base62};
+use super::{LoginAlias, TokenRecord, random_base62};
 use crate::{
-    logical::{ApiError, SigV4Credential, record::record},
+    logical::{
+        ApiError, SigV4Credential,
+        record::{Record, record},
+    },
     secret::SecretString,
     state::Transaction,
 };
@@ -38,8 +41,38 @@ pub struct AccessKey {
     pub created_ms: u64,
     /// Display name of the token that created the key.
     pub created_by: String,
+    /// The entity of that token. Its policies apply to the key, and disabling it stops the key.
+    pub entity_id: String,
+    /// The login of that token, whose metadata policy templates can use.
+    pub login_alias: Option<LoginAlias>,
 }
-record!(AccessKey);
+
+/// An [`AccessKey`] without an entity.
+#[derive(Encode, Decode)]
+pub struct AccessKeyV1 {
+    secret: SecretString,
+    policies: Vec<String>,
+    bound_cidrs: Vec<String>,
+    description: String,
+    created_ms: u64,
+    created_by: String,
+}
+record!(AccessKeyV1);
+
+impl Record for AccessKey {
+    type Previous = AccessKeyV1;
+    const FEATURE_LEVEL: u32 = 4;
+
+    fn upgrade(old: AccessKeyV1) -> Self {
+        let AccessKeyV1 { secret, policies, bound_cidrs, description, created_ms, created_by } = old;
+        let (entity_id, login_alias) = Default::default();
+        Self { secret, policies, bound_cidrs, description, created_ms, created_by, entity_id, login_alias }
+    }
+
+    fn downgrade(&self) -> Option<AccessKeyV1> {
+        None
+    }
+}
 
 impl AccessKey {
     /// Generates an id and a secret key.
@@ -71,6 +104,8 @@ pub fn authenticate(
     let record = TokenRecord {
         policies: key.policies,
         bound_cidrs: key.bound_cidrs,
+        entity_id: key.entity_id,
+        login_alias: key.login_alias,
         ..TokenRecord::for_credential(format!("access-key-{}", credential.access_key), key.created_ms)
     };
     if record.admits(client_address) { Ok(record) } else { Err(ApiError::unauthenticated()) }

@@ -11,7 +11,9 @@ use super::{
     config::{Config, Settings},
 };
 use crate::{
-    framework::{Access, EngineRequest, EngineRoute, MountView, list_response, reads, route, writes},
+    framework::{
+        Access, EngineRequest, EngineRoute, MountView, OwnName, list_response, reads, route, writes,
+    },
     logical::{
         ApiError, HandlerResult,
         Operation::{Delete, List, Read, Update},
@@ -25,12 +27,12 @@ use crate::{
 
 pub fn routes() -> Vec<EngineRoute> {
     let named = [
-        route("groups/{name}", &[Read], Access::Token, reads(read_group)),
-        route("groups/{name}", &[Update], Access::Token, writes(write_group)),
-        route("groups/{name}", &[Delete], Access::Token, writes(delete)),
-        route("users/{name}", &[Read], Access::Token, reads(read_user)),
-        route("users/{name}", &[Update], Access::Token, writes(write_user)),
-        route("users/{name}", &[Delete], Access::Token, writes(delete)),
+        route("groups/*", &[Read], Access::Token, reads(read_group)),
+        route("groups/*", &[Update], Access::Token, writes(write_group)),
+        route("groups/*", &[Delete], Access::Token, writes(delete)),
+        route("users/*", &[Read], Access::Token, reads(read_user)),
+        route("users/*", &[Update], Access::Token, writes(write_user)),
+        route("users/*", &[Delete], Access::Token, writes(delete)),
     ];
     let lists = ["groups", "users"].map(|path| route(path, &[List], Access::Token, reads(list)));
     lists.into_iter().chain(named.map(|route| route.aliases(stored_name))).collect()
@@ -82,13 +84,15 @@ impl Grants {
 /// Returns the name under which a mapping is stored.
 ///
 /// It depends on `case_sensitive_names`, so it needs a view and cannot be a `canonical_name`.
-fn stored_name(name: &str, view: &mut MountView) -> Result<Option<String>, ApiError> {
-    Ok(Some(Config::load(view)?.settings.stored_name(name)))
+fn stored_name(name: &str, view: &mut MountView) -> Result<Option<OwnName>, ApiError> {
+    let settings = Config::load(view)?.settings;
+    let own = if settings.case_sensitive_names { OwnName::Exact } else { OwnName::Folded };
+    Ok(Some(own(settings.stored_name(name))))
 }
 
-/// Returns the path of the record, which equals the path of the request.
+/// Returns the path of the record, which is a folder and a name. A name can have slashes.
 fn path<'a>(request: &EngineRequest<'a>) -> Vec<&'a str> {
-    request.path.split_terminator('/').collect()
+    request.path.trim_end_matches('/').splitn(2, '/').collect()
 }
 
 fn list(request: &EngineRequest<'_>, _: NoFields, view: &mut MountView) -> HandlerResult {
@@ -116,7 +120,7 @@ fn write_user(
     view: &mut MountView,
 ) -> HandlerResult {
     let settings = Config::load(view)?.settings;
-    let name = request.param("name");
+    let name = request.param("path");
     if settings.stored_name(name) != name {
         return Err(ApiError::Busy("case_sensitive_names has just changed; try again".to_owned()));
     }

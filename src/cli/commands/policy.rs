@@ -7,7 +7,13 @@ use serde_json::{Map, Value, json};
 use super::logical::trim_path;
 use crate::{
     cli::{Command, Document, Flag, Format, Invocation, Kind, Outcome, data, output},
-    core::{PolicyCheck, canonical_request_path, check_policies, registry},
+    core::{
+        pipeline::{
+            canonical,
+            rights::{self, PolicyCheck},
+        },
+        registry,
+    },
     policy::{Acl, Capability, Policy},
 };
 
@@ -344,13 +350,12 @@ fn test(invocation: &mut Invocation<'_, '_>) -> Outcome {
         policies.push(Arc::new(policy));
     }
     let acl = Acl::new(&policies, |_| None);
-    // Without a server, assume that auth methods have their default paths.
-    let mounts =
-        registry::mounts_with_all_auth_methods().map_err(|error| invocation.fail(&error.to_string()))?;
-    let asked = canonical_request_path(&path, capability.operation(), &mounts);
+    // Without a server, assume that auth methods and transit have their default paths.
+    let mounts = registry::mounts_at_default_paths().map_err(|error| invocation.fail(&error.to_string()))?;
+    let asked = canonical::request_path(&path, capability.operation(), &mounts);
     let asked = asked.map_err(|error| invocation.fail(&error.to_string()))?;
     let PolicyCheck { allowed, reason: why, decision } =
-        check_policies(&acl, capability, &asked, &mounts, &params, wrap_ttl_s);
+        rights::explain(&acl, capability, &asked, &mounts, &params, wrap_ttl_s);
     let templated =
         policies.iter().flat_map(|policy| &policy.rules).filter(|rule| rule.is_templated()).count();
     let (ui, format) = invocation.printer();

@@ -1,68 +1,86 @@
 //! Other names for the objects of an engine, such as the aliases and the id of a key.
 //!
-//! Unlike a [spelling](super::canonical), an alias is stored, and can change. The node that
-//! receives a request replaces the alias before all else. Policies, quotas, audit entries and the
-//! handler then see only the object's own name. If that node lags, the leader replaces the alias.
+//! Unlike a [spelling](super::canonical), an alias is stored, and can change. Each node that handles a
+//! request replaces the alias first. Policies, quotas, audit entries and the handler then see the
+//! object's own name. The path keeps the alias, so that a `deny` on it applies, too.
 
-use super::{RequestContext, Route};
+use super::{RequestContext, Route, UncheckedCall};
 use crate::{
     core::{Core, registry},
-    framework::{EngineRequest, MountView, Names},
-    logical::{ApiError, Request, RequestPath},
-    state::Transaction,
+    framework::{EngineRoute, MountView},
+    logical::{ApiError, Operation, Request, RequestPath},
+    state::{MountEntry, MountTable, Transaction},
     token::Unsealed,
 };
 
+/// Returns the mount and the route of a path that can have aliases.
+///
+/// Without a route for this operation, another one of the path counts.
+pub(in crate::core) fn route_with_aliases<'m>(
+    mounts: &'m MountTable,
+    path: &RequestPath,
+    operation: Operation,
+) -> Option<(&'m MountEntry, &'static EngineRoute)> {
+    let (mount, rest) = mounts.route(path.as_str())?;
+    let routes = || registry::routes(mount).iter();
+    let route = registry::find_route(mount, rest, operation);
+    let route = route.or_else(|| routes().find(|route| route.matches(rest, operation)))?;
+    (route.has_aliases() && operation != Operation::List).then_some((mount, route))
+}
+
+/// Replaces the aliases in a path. Returns whether all its objects exist.
+pub(in crate::core) fn resolve(
+    path: &mut RequestPath,
+    operation: Operation,
+    mounts: &MountTable,
+    unsealed: &Unsealed,
+    txn: &mut Transaction,
+) -> Result<bool, ApiError> {
+    let Some((mount, route)) = route_with_aliases(mounts, path, operation) else { return Ok(true) };
+    route.resolve_aliases(&mount.path, path, &mut MountView::new(mount, unsealed, txn))
+}
+
 impl Core {
-    /// Replaces the aliases in the path of a request.
+    /// Replaces the aliases in the path of a request, if its client has a valid token or credential.
     ///
     /// # Errors
-    /// Those of a linearizable read, and [`ApiError::RateLimited`] for a quota of the new path.
+    /// Those of a linearizable read.
     pub(super) async fn resolve_aliases(
         &self,
         request: &mut Request,
         context: &RequestContext,
         route: &Route,
     ) -> Result<(), ApiError> {
-        if !route.is_engine_route() || !self.may_have_alias(request) {
+        let mounts = route.is_engine_route().then(|| self.cached_record(&self.mounts).ok().flatten());
+        let may_have_alias =
+            |mounts: &MountTable| route_with_aliases(mounts, &request.path, request.operation).is_some();
+        if !mounts.flatten().is_some_and(|mounts| may_have_alias(&mounts)) {
             return Ok(());
         }
-        let (unsealed, replica) = self.open()?;
-        let mut txn = Transaction::begin(&unsealed.barrier, &*replica);
-        // Most requests have the name of an object that this node knows. They need not wait.
-        if matches!(self.resolved_path(request, &unsealed, &mut txn), Ok(Names::Own)) {
-            return Ok(());
-        }
-        drop((txn, unsealed, replica));
-        let read = self
-            .linearizable_read(request, context, |unsealed, txn| self.resolved_path(request, unsealed, txn));
-        let path = match read.await {
-            Ok(Names::Replaced(path)) => path,
-            Ok(Names::Own | Names::Unknown) | Err(ApiError::LeaderOnly) => return Ok(()),
-            Err(error) => return Err(error),
+        let resolved = |unsealed: &Unsealed, txn: &mut Transaction| {
+            let (mut path, mounts) = (request.path.clone(), self.mounts.table(&unsealed.barrier, txn)?);
+            resolve(&mut path, request.operation, &mounts, unsealed, txn).map(|all_exist| (path, all_exist))
         };
-        let path = RequestPath::from_decoded(path).map_err(|error| ApiError::invalid(error.to_string()))?;
-        let alias = std::mem::replace(&mut request.path, path);
-        self.check_rate_limit_of_new_path(request, alias.as_str())
-    }
-
-    fn resolved_path(
-        &self,
-        request: &Request,
-        unsealed: &Unsealed,
-        txn: &mut Transaction,
-    ) -> Result<Names, ApiError> {
-        let table = self.mounts.table(&unsealed.barrier, txn)?;
-        let Some((mount, rest)) = table.route(request.path.as_str()) else { return Ok(Names::Unknown) };
-        let Some(route) = registry::find_route(mount, rest, request.operation) else { return Ok(Names::Own) };
-        let request = EngineRequest::new(request, rest, mount, self.lease_limits(), unsealed);
-        route.resolve_aliases(&request, &mut MountView::for_request(&request, txn))
-    }
-
-    /// Whether the path of a request can have an alias, according to the mounts of this node.
-    fn may_have_alias(&self, request: &Request) -> bool {
-        let Ok(Some(mounts)) = self.cached_record(&self.mounts) else { return false };
-        let Some((mount, rest)) = mounts.route(request.path.as_str()) else { return false };
-        registry::find_route(mount, rest, request.operation).is_some_and(|route| route.has_aliases())
+        let (unsealed, replica) = self.open()?;
+        let known = resolved(&unsealed, &mut Transaction::begin(&unsealed.barrier, &*replica));
+        // Most requests have the name of an object that this node knows. They need not wait.
+        if matches!(known, Ok((path, true)) if path == request.path) {
+            return Ok(());
+        }
+        drop((unsealed, replica));
+        let read = self.linearizable_read(request, context, |unsealed, txn| {
+            // Other clients must not learn from a quota which name an alias has.
+            match (UncheckedCall { core: self, request, context, route, unsealed }).authenticate(txn) {
+                Ok(_) => resolved(unsealed, txn).map(|(path, _)| Some(path)),
+                Err(_) => Ok(None),
+            }
+        });
+        match read.await {
+            Ok(Some(path)) => request.path = path,
+            // The leader replaces the aliases for a node that lags.
+            Ok(None) | Err(ApiError::LeaderOnly) => {}
+            Err(error) => return Err(error),
+        }
+        Ok(())
     }
 }

@@ -5,11 +5,11 @@
 
 use std::sync::Arc;
 
-use super::{Access, RequestContext, Route, engine_requests::engine_access};
+use super::{Access, RequestContext, Route, engine_requests::engine_access, rights};
 use crate::{
     core::{Core, sys::access::wrapping},
     logical::{ApiError, Credential, Operation, Request},
-    policy::AclRequest,
+    policy::{Acl, AclRequest},
     state::Transaction,
     token::{self, TokenRecord, TokenType, Unsealed},
 };
@@ -64,6 +64,7 @@ pub struct Authenticated {
 pub struct Authorized {
     caller: Caller,
     access: Access,
+    acl: Option<Arc<Acl>>,
     sudo: bool,
     /// Whether the request writes to a path that does not exist yet.
     ///
@@ -75,6 +76,7 @@ pub struct Authorized {
 pub struct Audited {
     caller: Caller,
     access: Access,
+    acl: Option<Arc<Acl>>,
     sudo: bool,
 }
 
@@ -207,7 +209,7 @@ impl Authenticated {
             _ if request.internal
                 || matches!(access, Access::Public | Access::Login | Access::OptionalToken) =>
             {
-                return Ok(Authorized { caller, access, sudo: false, creates: false });
+                return Ok(Authorized { caller, access, acl: None, sudo: false, creates: false });
             }
             _ => return Err(ApiError::PermissionDenied),
         };
@@ -216,7 +218,7 @@ impl Authenticated {
                 return Err(denied(route));
             }
             let creates = core.is_audited(unsealed, txn)? && core.creates(request, route, unsealed, txn)?;
-            return Ok(Authorized { caller, access, sudo: false, creates });
+            return Ok(Authorized { caller, access, acl: None, sudo: false, creates });
         }
         let acl = core.policies.acl(record, unsealed, txn)?;
         if acl.is_entity_refused {
@@ -227,17 +229,15 @@ impl Authenticated {
         let writes = request.operation == Operation::Update;
         let matters = writes && (!acl.is_root() || core.is_audited(unsealed, txn)?);
         let creates = matters && core.creates(request, route, unsealed, txn)?;
-        let decision = acl.authorize(&AclRequest {
-            operation: request.operation,
-            creates,
-            path: &request.path,
-            data: &request.data,
-            wrap_ttl_s: request.wrap_ttl_s,
-        });
+        let Request { operation, path, data, wrap_ttl_s, .. } = request;
+        let asked = AclRequest { operation: *operation, creates, path, data, wrap_ttl_s: *wrap_ttl_s };
+        // A request to an engine already depends on the mounts. Others must not conflict with them.
+        let mounts = txn.without_dependency(|txn| core.mounts.table(&unsealed.barrier, txn))?;
+        let decision = rights::decide(&acl, &asked, &mounts);
         if !decision.allowed() || (access == Access::Sudo && !decision.sudo) {
             return Err(denied(route));
         }
-        Ok(Authorized { caller, access, sudo: decision.sudo, creates })
+        Ok(Authorized { caller, access, sudo: decision.sudo, acl: Some(acl), creates })
     }
 }
 
@@ -250,7 +250,7 @@ impl Authorized {
     /// If the table of audit devices cannot be read.
     pub fn audit(self, call: &UncheckedCall<'_>, txn: &mut Transaction) -> Result<Audited, ApiError> {
         call.audit_request(&self.caller, self.creates, None, txn)?;
-        Ok(Audited { caller: self.caller, access: self.access, sudo: self.sudo })
+        Ok(Audited { caller: self.caller, access: self.access, acl: self.acl, sudo: self.sudo })
     }
 }
 
@@ -258,6 +258,11 @@ impl Audited {
     /// Returns the sender of the request: the holder of a token, or an anonymous client.
     pub fn caller(&self) -> &Caller {
         &self.caller
+    }
+
+    /// Returns the policies that have allowed the request. `None` if it needed no ACL policy.
+    pub fn acl(&self) -> Option<&Acl> {
+        self.acl.as_deref()
     }
 
     /// Whether the request is a login.

@@ -2,7 +2,8 @@
 //!
 //! Some things have several names: `sys/mounts/prod/` is `sys/mounts/prod`, and
 //! `auth/userpass/users/Admin` is the user `admin`. A path gets its canonical form before the
-//! request is authorized, and policies must allow both forms. Handlers must use the canonical form
+//! request is authorized, and policies must allow both forms. Where the case of a name does not
+//! matter, it does not matter in the rules either. Handlers must use the canonical form
 //! unchanged. A handler that trims or lowercases a name would act on a path that no policy was
 //! checked for.
 //!
@@ -42,13 +43,32 @@ const UNLOCK: &str = "/unlock/";
 ///
 /// Names below a mount need `mounts`. Without mounts they stay as the client sent them.
 pub fn resolve(path: &mut RequestPath, operation: Operation, mounts: Option<&MountTable>) -> bool {
-    let canonical = canonical_path(path.sent(), operation, mounts);
-    if canonical == path.as_str() {
+    let (canonical, folded_from) = canonical_path(path.sent(), operation, mounts);
+    if is_current(path, &canonical, folded_from) {
         return false;
     }
     let canonical = canonical.into_owned();
-    path.set_canonical(canonical);
+    path.set_canonical(canonical, folded_from);
     true
+}
+
+/// Whether `path` has this canonical form, apart from its aliases.
+fn is_current(path: &RequestPath, canonical: &str, folded_from: Option<usize>) -> bool {
+    canonical == path.with_aliases().unwrap_or(path.as_str())
+        && (folded_from.is_none() || folded_from == path.folded_from())
+}
+
+/// Returns the path that policies and handlers see in a request to `path`, apart from its aliases.
+///
+/// That of a LIST request ends in a slash.
+pub fn request_path(path: &str, operation: Operation, mounts: &MountTable) -> Result<RequestPath, ApiError> {
+    let path = RequestPath::from_decoded(path.trim_start_matches('/').to_owned());
+    let mut path = path.map_err(|error| ApiError::invalid(format!("path: {error}")))?;
+    if operation == Operation::List {
+        path = path.into_folder();
+    }
+    resolve(&mut path, operation, Some(mounts));
+    Ok(path)
 }
 
 /// Whether the canonical form of a path depends on the engine that is mounted there.
@@ -76,8 +96,11 @@ fn lease_start(path: &str) -> usize {
     }
 }
 
+/// The canonical form of a path, and the index of the segment from which its case does not matter.
+type Canonical<'p> = (Cow<'p, str>, Option<usize>);
+
 /// Returns the canonical form of a path: without a final slash, with stored names.
-pub fn canonical_path<'p>(sent: &'p str, operation: Operation, mounts: Option<&MountTable>) -> Cow<'p, str> {
+pub fn canonical_path<'p>(sent: &'p str, operation: Operation, mounts: Option<&MountTable>) -> Canonical<'p> {
     // LIST requests need the slash at the end. For all others it has no meaning.
     let bare = match operation {
         Operation::List => sent,
@@ -93,33 +116,32 @@ pub fn canonical_path<'p>(sent: &'p str, operation: Operation, mounts: Option<&M
         return with_stored_name(if trims { bare } else { sent }, 0, mounts);
     }
     if let Some(prefix) = LOWERCASE_NAMES.iter().find(|prefix| bare.starts_with(**prefix)) {
-        return Cow::Owned(format!("{prefix}{}", bare[prefix.len()..].to_lowercase()));
+        let canonical = format!("{prefix}{}", bare[prefix.len()..].to_lowercase());
+        return (canonical.into(), Some(prefix.matches('/').count()));
     }
     let unlocked = bare.strip_prefix(LOCKED_USERS).and_then(|below| below.split_once(UNLOCK));
     match unlocked {
         Some((accessor, name)) => {
             let name = canonical_username(name).unwrap_or_else(|| name.to_owned());
-            Cow::Owned(format!("{LOCKED_USERS}{accessor}{UNLOCK}{name}"))
+            let prefix = format!("{LOCKED_USERS}{accessor}{UNLOCK}");
+            (format!("{prefix}{name}").into(), Some(prefix.matches('/').count()))
         }
-        None => Cow::Borrowed(bare),
+        None => (bare.into(), None),
     }
 }
 
 /// Replaces the name in `<mount>/<folder>/<name>[/..]`, which begins at `start`, with its stored
 /// form.
-fn with_stored_name<'p>(path: &'p str, start: usize, mounts: Option<&MountTable>) -> Cow<'p, str> {
-    let Some((mount, below)) = mounts.and_then(|mounts| mounts.route(&path[start..])) else {
-        return Cow::Borrowed(path);
+fn with_stored_name<'p>(path: &'p str, start: usize, mounts: Option<&MountTable>) -> Canonical<'p> {
+    let stored = || {
+        let (mount, below) = mounts?.route(&path[start..])?;
+        let mut segments = below.splitn(3, '/');
+        let (folder, name) = (segments.next()?, segments.next()?);
+        let stored = registry::engine(mount)?.canonical_name(folder, name)?;
+        let (before, rest) = path.split_at(path.len() - below.len() + folder.len() + 1);
+        Some((format!("{before}{stored}{}", &rest[name.len()..]).into(), Some(before.matches('/').count())))
     };
-    let mut segments = below.splitn(3, '/');
-    let (Some(folder), Some(name)) = (segments.next(), segments.next()) else { return Cow::Borrowed(path) };
-    match registry::engine(mount).and_then(|engine| engine.canonical_name(folder, name)) {
-        Some(stored) if stored != name => {
-            let start = path.len() - below.len() + folder.len() + 1;
-            Cow::Owned(format!("{}{stored}{}", &path[..start], &path[start + name.len()..]))
-        }
-        _ => Cow::Borrowed(path),
-    }
+    stored().unwrap_or((path.into(), None))
 }
 
 impl Core {
@@ -147,7 +169,8 @@ impl Core {
             return Ok(());
         }
         let mounts = self.mounts.table(&unsealed.barrier, txn)?;
-        match canonical_path(path.sent(), operation, Some(&mounts)) == path.as_str() {
+        let (canonical, folded_from) = canonical_path(path.sent(), operation, Some(&mounts));
+        match is_current(path, &canonical, folded_from) {
             true => Ok(()),
             false => Err(ApiError::Busy("the mounts have changed meanwhile; try again".to_owned())),
         }
@@ -161,7 +184,7 @@ mod tests {
     #[test]
     fn all_spellings_have_one_canonical_path() {
         use Operation::{Delete, List, Read, Update};
-        let mounts = registry::mounts_with_all_auth_methods().unwrap();
+        let mounts = registry::mounts_at_default_paths().unwrap();
         for (sent, operation, canonical) in [
             ("sys/mounts/Prod/", Delete, "sys/mounts/Prod"),
             ("sys/policies/acl/Team/A/", Read, "sys/policies/acl/team/a"),

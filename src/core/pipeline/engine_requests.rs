@@ -37,6 +37,7 @@ pub(in crate::core) fn run_engine(call: &Call<'_>, _: AnyFields, txn: &mut Trans
     }
     let mut engine_request = EngineRequest::new(request, rest, mount, core.lease_limits(), unsealed);
     engine_request.caller = caller;
+    engine_request.acl = call.caller.acl();
     engine_request.api_addr = &core.settings.api_addr;
     engine_request.lockout = core.settings.user_lockouts.of(&mount.engine);
     let mut view = MountView::for_request(&engine_request, txn).with_hsms(&core.settings.key_hsms);

@@ -4,10 +4,10 @@
 //! case the steps are: authenticate, authorize, audit the request, run it, audit the response. The
 //! types in [`authorization`] prove that no step was left out.
 //!
-//! Reading order: [`mod@route`] and [`routes`] (the table of endpoints), this file, [`authorization`].
+//! Reading order: [`mod@route`] and [`routes`] (the table of endpoints), this file, [`authorization`], [`rights`].
 //! Then `forward`, `leader` and `record_locks`, for requests that run on the leader.
 
-mod aliases;
+pub(super) mod aliases;
 mod authorization;
 pub(crate) mod body_limit;
 pub(crate) mod canonical;
@@ -19,6 +19,7 @@ pub(super) mod in_flight;
 mod leader;
 pub(super) mod record_locks;
 pub(super) mod request_metrics;
+pub(crate) mod rights;
 mod route;
 pub mod routes;
 pub(super) mod single_flight;
@@ -149,6 +150,9 @@ impl Core {
             };
         }
         self.resolve_aliases(&mut request, context, route).await?;
+        if let Some(with_aliases) = request.path.with_aliases() {
+            self.check_rate_limit_of_new_path(&request, with_aliases)?;
+        }
         self.add_node_name(&mut request, route);
         self.check_listener_token(&request, context, route).await?;
         match route.action {

@@ -19,7 +19,7 @@ use crate::{
         registry,
     },
     framework::{
-        MountView,
+        Also, MountView,
         lockout::{self, LockoutFields},
     },
     identity::Store,
@@ -27,13 +27,13 @@ use crate::{
     logical::{
         ApiError, HandlerResult,
         Operation::{Delete, Read, Update},
-        ResponseBody,
+        RequestPath, ResponseBody,
         fields::NoFields,
         json,
         time::rfc3339,
         uuid,
     },
-    policy::Acl,
+    policy::{Acl, Capability},
     quota::{lease_count::request_recount, rename_mount_in_quotas},
     state::{MountEntry, MountMove, MountTable, Transaction, restores},
     token::Unsealed,
@@ -58,7 +58,13 @@ pub(in crate::core) fn routes() -> Vec<Route> {
         route("sys/removed-mounts/*", &[Delete], Access::Sudo, writes(delete_removed)),
         route("sys/locked-users", &[Read], Access::Token, reads(locked_users)).without_field_warnings(),
         route("sys/locked-users/*", &[Update], Access::Token, writes(unlock_user)),
-        route("sys/remount", &[Update], Access::Sudo, writes(remount)),
+        route("sys/remount", &[Update], Access::Sudo, writes(remount)).also(&[
+            Also::NoDeny("sys/mounts/<from>"),
+            Also::NoDeny("sys/mounts/<to>"),
+            // The path of an auth method begins with `auth/`.
+            Also::NoDeny("sys/<from>"),
+            Also::NoDeny("sys/<to>"),
+        ]),
         route("sys/remount/status/*", &[Read], Access::Token, reads(remount_status)),
         route("sys/internal/ui/mounts", &[Read], Access::OptionalToken, reads(visible_mounts)),
         // `kv get` asks for the version of its mount first.
@@ -374,11 +380,17 @@ fn list_removed(_: &Call<'_>, _: NoFields, txn: &mut Transaction) -> HandlerResu
     Ok(ResponseBody::data(shown.collect()))
 }
 
-fn restore_removed(_: &Call<'_>, fields: RestoreFields, txn: &mut Transaction) -> HandlerResult {
+fn restore_removed(call: &Call<'_>, fields: RestoreFields, txn: &mut Transaction) -> HandlerResult {
     let mut table = MountTable::load(txn)?;
     let which = as_mount_path(&fields.mount);
     let to = (!fields.to.is_empty()).then(|| as_mount_path(&fields.to));
     let path = table.restore(&which, to.as_deref())?;
+    let endpoint = if path.starts_with(AUTH) { "sys/" } else { "sys/mounts/" };
+    let enabling = RequestPath::for_policies(format!("{endpoint}{}", path.trim_end_matches('/')));
+    if call.caller.acl().is_some_and(|acl| !acl.grants(Capability::Update, &enabling)) {
+        let text = format!("permission denied: this also needs update on {}", enabling.as_str());
+        return Err(ApiError::Forbidden(text));
+    }
     table.store(txn)?;
     if path.starts_with(AUTH) {
         let method = table.at(&path).map(|mount| mount.id);

@@ -9,6 +9,7 @@ mod ldap;
 pub mod mount_view;
 mod page;
 mod restriction;
+mod rights;
 mod sys;
 pub mod token;
 mod transit;

@@ -11,7 +11,7 @@ use super::{
     respond,
 };
 use crate::{
-    framework::{Access, EngineRequest, EngineRoute, MountView, reads, route, writes},
+    framework::{Access, Also, EngineRequest, EngineRoute, MountView, reads, route, writes},
     identity::{Alias, Entity, Kind, Store, fold_alias},
     logical::{
         ApiError, HandlerResult,
@@ -26,7 +26,8 @@ use crate::{
 pub(super) fn routes() -> Vec<EngineRoute> {
     let writer = |by: By| writes(move |request, fields, view| write(by, request, fields, view));
     vec![
-        route("entity-alias", &[Update], Access::Token, writer(By::Fields)),
+        route("entity-alias", &[Update], Access::Token, writer(By::Fields))
+            .also(&[Also::NoDeny("entity-alias/id/<id>")]),
         route("entity-alias/id", &[List], Access::Token, reads(list)),
         route("entity-alias/id/{id}", &[Read], Access::Token, reads(read)),
         route("entity-alias/id/{id}", &[Update], Access::Token, writer(By::Id)),

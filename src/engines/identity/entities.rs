@@ -9,7 +9,7 @@ use super::{
     or_null, respond,
 };
 use crate::{
-    framework::{Access, EngineRequest, EngineRoute, MountView, reads, route, writes},
+    framework::{Access, Also, EngineRequest, EngineRoute, MountView, reads, route, writes},
     identity::{Entity, Kind},
     logical::{
         ApiError, HandlerResult, Logical,
@@ -27,13 +27,14 @@ pub(super) fn routes() -> Vec<EngineRoute> {
     let writer = |by: By| writes(move |request, fields, view| write(by, request, fields, view));
     let names = reads(|request, NoFields, view| list_names(Kind::Entity, request, view));
     let mut routes = vec![
-        route("entity", &[Update], Access::Token, writer(By::Fields)),
+        route("entity", &[Update], Access::Token, writer(By::Fields)).also(super::ENTITY_IN_BODY),
         route("entity/id", &[List], Access::Token, reads(list)),
         route("entity/name", &[List], Access::Token, names),
-        route("entity/batch-delete", &[Update], Access::Token, writes(delete_batch)),
-        route("lookup/entity", &[Update], Access::Token, reads(lookup)),
+        route("entity/batch-delete", &[Update], Access::Token, writes(delete_batch))
+            .also(&[Also::NoDeny("entity/id/<entity_ids>")]),
+        route("lookup/entity", &[Update], Access::Token, reads(lookup)).also(super::ENTITY_IN_BODY),
         // A chosen id gives the entity all that policies and other systems grant to this id.
-        route("import/entity", &[Update], Access::Sudo, writer(By::Import)),
+        route("import/entity", &[Update], Access::Sudo, writer(By::Import)).also(super::ENTITY_IN_BODY),
     ];
     routes.extend(object_routes("entity/id/{id}", "entity/name/*", read, write, delete));
     routes

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::{By, IdField, alias_json, alias_response, alias_summary, check_alias, list_ids, respond};
 use crate::{
-    framework::{Access, EngineRequest, EngineRoute, MountView, reads, route, writes},
+    framework::{Access, Also, EngineRequest, EngineRoute, MountView, reads, route, writes},
     identity::{Group, GroupAlias, Kind, Store},
     logical::{
         ApiError, HandlerResult,
@@ -22,7 +22,8 @@ use crate::{
 pub(super) fn routes() -> Vec<EngineRoute> {
     let writer = |by: By| writes(move |request, fields, view| write(by, request, fields, view));
     vec![
-        route("group-alias", &[Update], Access::Token, writer(By::Fields)),
+        route("group-alias", &[Update], Access::Token, writer(By::Fields))
+            .also(&[Also::NoDeny("group-alias/id/<id>")]),
         route("group-alias/id", &[List], Access::Token, reads(list)),
         route("group-alias/id/{id}", &[Read], Access::Token, reads(read)),
         route("group-alias/id/{id}", &[Update], Access::Token, writer(By::Id)),

@@ -24,11 +24,11 @@ pub(super) fn routes() -> Vec<EngineRoute> {
     let writer = |by: By| writes(move |request, fields, view| write(by, request, fields, view));
     let names = reads(|request, NoFields, view| list_names(Kind::Group, request, view));
     let mut routes = vec![
-        route("group", &[Update], Access::Token, writer(By::Fields)),
+        route("group", &[Update], Access::Token, writer(By::Fields)).also(super::GROUP_IN_BODY),
         route("group/id", &[List], Access::Token, reads(list)),
         route("group/name", &[List], Access::Token, names),
-        route("lookup/group", &[Update], Access::Token, reads(lookup)),
-        route("import/group", &[Update], Access::Sudo, writer(By::Import)),
+        route("lookup/group", &[Update], Access::Token, reads(lookup)).also(super::GROUP_IN_BODY),
+        route("import/group", &[Update], Access::Sudo, writer(By::Import)).also(super::GROUP_IN_BODY),
     ];
     routes.extend(object_routes("group/id/{id}", "group/name/*", read, write, delete));
     routes

@@ -4,13 +4,16 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 
 use crate::{
-    framework::{Access, EngineRequest, EngineRoute, MountView, route, writes},
+    framework::{Access, Also, EngineRequest, EngineRoute, MountView, route, writes},
     identity::{Alias, Entity},
     logical::{ApiError, HandlerResult, Operation::Update, ResponseBody},
 };
 
 pub(super) fn routes() -> Vec<EngineRoute> {
-    vec![route("entity/merge", &[Update], Access::Token, writes(merge))]
+    vec![
+        route("entity/merge", &[Update], Access::Token, writes(merge))
+            .also(&[Also::NoDeny("entity/id/<to_entity_id>"), Also::NoDeny("entity/id/<from_entity_ids>")]),
+    ]
 }
 
 #[derive(Default, Deserialize, JsonSchema)]

@@ -16,8 +16,8 @@ use serde_json::{Map, Value, json};
 
 use crate::{
     framework::{
-        self, Access, Description, Engine, EngineRequest, EngineRoute, MountView, dispatch, reads, route,
-        writes,
+        self, Access, Also, Description, Engine, EngineRequest, EngineRoute, MountView, dispatch, reads,
+        route, writes,
     },
     identity::{FEATURE_LEVEL, Kind, MAX_ALIAS_BYTES, Store},
     logical::{
@@ -74,6 +74,11 @@ impl Engine for IdentityEngine {
         dispatch(&DESCRIPTION.routes, request, view)
     }
 
+    /// The case of the name in `entity/name/NAME` does not matter. It is stored as it was first sent.
+    fn canonical_name(&self, _: &str, selector: &str) -> Option<String> {
+        (selector == "name").then(|| selector.to_owned())
+    }
+
     fn run_task(&self, task: &[&str], view: &mut MountView) -> Result<(), ApiError> {
         oidc::run_task(task, view)
     }
@@ -83,6 +88,10 @@ impl Engine for IdentityEngine {
         Ok(framework::mfa::collect_garbage(&mut store)? || store.collect_garbage()?)
     }
 }
+
+/// The fields of a request that name an entity, and those that name a group.
+const ENTITY_IN_BODY: &[Also] = &[Also::NoDeny("entity/id/<id>"), Also::NoDeny("entity/name/<name>")];
+const GROUP_IN_BODY: &[Also] = &[Also::NoDeny("group/id/<id>"), Also::NoDeny("group/name/<name>")];
 
 /// How a request names the entity or group that it is about.
 #[derive(Clone, Copy)]
@@ -231,7 +240,11 @@ fn object_routes<F: RequestFields>(
         let delete = writes(move |request, NoFields, view| delete(by, request, view));
         [
             route(path, &[Read], Access::Token, read),
-            route(path, &[Update], Access::Token, write),
+            route(path, &[Update], Access::Token, write).also(if path.starts_with("entity") {
+                ENTITY_IN_BODY
+            } else {
+                GROUP_IN_BODY
+            }),
             route(path, &[Delete], Access::Token, delete),
         ]
     })

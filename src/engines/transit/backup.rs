@@ -18,6 +18,7 @@ use crate::{
         fields::{NoFields, Ttl},
         json,
     },
+    policy::Capability,
     secret::{SecretString, wiping_stack},
     state::{CpuQueue, blocking_if},
 };
@@ -99,6 +100,9 @@ pub fn restore(request: &EngineRequest<'_>, fields: RestoreFields, view: &mut Mo
     view.prepare(|_| Ok(slow_work(CpuQueue::KeyGeneration, &request.original.client_address, parse)))?;
     let restored: Arc<Restored> = view.prepared()?;
     let mut key = restored.key.clone();
+    if request.is_name_denied("restore", &key.name) {
+        return Err(ApiError::PermissionDenied);
+    }
     match store::find(&key.name, view)? {
         Some(old) if fields.merge => return merge(&old, &restored, view),
         Some(old) if fields.force => store::destroy(&old, view)?,
@@ -124,6 +128,11 @@ pub fn restore(request: &EngineRequest<'_>, fields: RestoreFields, view: &mut Mo
         if alias == key.name || store::own_name(&alias, view)?.is_some() {
             key.aliases.remove(&alias);
             warnings.push(format!("the alias {alias} was not restored, because it is in use"));
+        } else if !request.caller_may(Capability::Update, &format!("keys/{alias}")) {
+            key.aliases.remove(&alias);
+            warnings.push(format!(
+                "the alias {alias} was not restored, because that needs update on keys/{alias}"
+            ));
         }
     }
     // Its date may have passed, and a restored key must not vanish at once.

@@ -98,7 +98,8 @@ pub fn import(
         let text = "the import path cannot be used with an existing key; use import-version to rotate an existing imported key";
         return Err(ApiError::Key(KeyErrorCode::Exists, text.to_owned()));
     }
-    let options = KeyOptions { allow_rotation: rotation.allow_rotation, ..settings.options(labels)? };
+    let options =
+        KeyOptions { allow_rotation: rotation.allow_rotation, ..settings.options(labels, request)? };
     let version = material.into_version(options.key_type, request, view)?;
     let key = Key::imported(name, options, &version, view.now_ms())?;
     store::create(&key, version, view)?;

@@ -9,9 +9,9 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
-use super::store;
+use super::{keys, store};
 use crate::{
-    framework::{Access, EngineRequest, EngineRoute, MountView, list_response, reads, route, writes},
+    framework::{Access, Also, EngineRequest, EngineRoute, MountView, list_response, reads, route, writes},
     logical::{
         ApiError, HandlerResult,
         Operation::{Delete, List, Read, Update},
@@ -20,7 +20,10 @@ use crate::{
         json,
         time::{parse_rfc3339, rfc3339},
     },
-    policy::kes::{IDENTITIES, KesPolicy, POLICIES, StoredIdentity, StoredPolicy, is_valid_name},
+    policy::{
+        Capability,
+        kes::{IDENTITIES, KesPolicy, POLICIES, StoredIdentity, StoredPolicy, is_valid_name},
+    },
     secret::{SecretString, wiping_stack},
 };
 
@@ -32,7 +35,8 @@ pub fn routes() -> Vec<EngineRoute> {
         })
     };
     vec![
-        route("keys/{name}/import-kes", &[Update], Access::Token, writes(import_key)),
+        route("keys/{name}/import-kes", &[Update], Access::Token, writes(import_key))
+            .also(&[Also::Needs(Capability::Update, "keys/{name}/import")]),
         route("kes/policies", &[List], Access::Token, list(POLICIES)),
         route("kes/policies/{name}", &[Read], Access::Token, reads(read_policy)),
         route("kes/policies/{name}", &[Update], Access::Sudo, writes(write_policy)),
@@ -93,7 +97,7 @@ fn import_key(request: &EngineRequest<'_>, fields: ImportFields, view: &mut Moun
     let options = KeyOptions {
         key_type: cipher.key_type(),
         allow_rotation: true,
-        deletion_allowed: true,
+        deletion_allowed: keys::may_allow_deletion(request),
         tags: BTreeMap::from_iter(creator.map(|creator| ("created_by".to_owned(), creator))),
         ..KeyOptions::default()
     };

@@ -16,7 +16,7 @@ use crate::{
     logical::{
         ApiError, HandlerResult, KeyErrorCode, ResponseBody,
         fields::{NoFields, Ttl},
-        json::into_object,
+        json::{into_object, object},
         time::rfc3339,
     },
     secret::wiping_stack,
@@ -41,7 +41,7 @@ pub struct NewKeyFields {
     exportable: bool,
     /// Whether clients can take a backup of an exportable key. It cannot be switched off later.
     allow_plaintext_backup: bool,
-    /// Whether DELETE destroys the key.
+    /// Whether DELETE destroys the key. It is ignored if the client may not set it in the key's config.
     deletion_allowed: bool,
     /// Time between automatic rotations, at least one hour. The default is 0, which means never.
     auto_rotate_period: Ttl,
@@ -91,14 +91,14 @@ pub struct TrimFields {
 
 impl NewKeyFields {
     /// Returns the options of a key with these settings.
-    pub fn options(self, labels: LabelFields) -> Result<KeyOptions, ApiError> {
+    pub fn options(self, labels: LabelFields, request: &EngineRequest<'_>) -> Result<KeyOptions, ApiError> {
         Ok(KeyOptions {
             key_type: KeyType::parse(self.r#type.as_deref().unwrap_or("aes256-gcm96"), &self.parameter_set)?,
             derived: self.derived,
             convergent: self.convergent_encryption,
             exportable: self.exportable,
             allow_plaintext_backup: self.allow_plaintext_backup,
-            deletion_allowed: self.deletion_allowed,
+            deletion_allowed: self.deletion_allowed && may_allow_deletion(request),
             auto_rotate_period_s: self.auto_rotate_period.0,
             usage: (!self.usage.is_empty()).then(|| self.usage.parse()).transpose()?,
             description: labels.description.unwrap_or_default(),
@@ -107,6 +107,12 @@ impl NewKeyFields {
             ..KeyOptions::default()
         })
     }
+}
+
+/// Whether the client may set `deletion_allowed` as Vault demands it: in the configuration of the key.
+pub fn may_allow_deletion(request: &EngineRequest<'_>) -> bool {
+    let path = format!("keys/{}/config", request.param("name"));
+    request.caller_may_write(&path, &object([("deletion_allowed", true.into())]))
 }
 
 pub fn list(request: &EngineRequest<'_>, _: NoFields, view: &mut MountView) -> HandlerResult {
@@ -127,7 +133,7 @@ pub fn create(
 ) -> HandlerResult {
     let names_kind = settings.r#type.is_some() || settings.derived;
     let hsm = (!fields.hsm.is_empty()).then_some(fields.hsm);
-    let options = KeyOptions { key_size: fields.key_size, hsm, ..settings.options(labels)? };
+    let options = KeyOptions { key_size: fields.key_size, hsm, ..settings.options(labels, request)? };
     let Some(key) = store::find(request.param("name"), view)? else {
         return describe_changed(&create_key(request, options, view)?, view);
     };

@@ -14,6 +14,7 @@ use crate::{
         json::{into_object, object},
         time::rfc3339,
     },
+    policy::Capability,
 };
 
 const DAY_S: u64 = 86_400;
@@ -72,8 +73,11 @@ pub fn list_metadata(request: &EngineRequest<'_>, _: NoFields, view: &mut MountV
     }
     let mut details = Map::new();
     for entry in names {
+        let may_read = |path: String| request.caller_may(Capability::Read, &path);
+        if request.is_name_denied("keys", &entry.name) || !may_read(format!("keys/{}/metadata", entry.name)) {
+            details.insert(entry.name.clone(), json!({ "name": entry.name }));
         // A key that was deleted since the listing makes the request run again.
-        if let Some(key) = store::find(&entry.name, view)? {
+        } else if let Some(key) = store::find(&entry.name, view)? {
             details.insert(entry.name, metadata(&key, view)?.into());
         }
     }
@@ -115,7 +119,12 @@ pub fn schedule_deletion(
     if !(1..=MAX_WAIT_S).contains(&wait_s) {
         return Err(ApiError::invalid("after must be between one second and ten years"));
     }
+    let has_sudo = request.caller_may(Capability::Sudo, request.path);
     change(request, view, |key, now_ms| {
+        if !key.deletion_allowed && !has_sudo {
+            let text = "deletion is not allowed for this key: set deletion_allowed in its configuration, or use a token with sudo on this path";
+            return Err(Error::Invalid(text.to_owned()));
+        }
         if wait_s < MIN_WAIT_S && !key.deletion_allowed {
             let text = "this key can be deleted after 7 days at the earliest; for less, set deletion_allowed in its configuration";
             return Err(Error::Invalid(text.to_owned()));
@@ -164,6 +173,8 @@ fn metadata(key: &Key, view: &mut MountView) -> Result<Map<String, Value>, ApiEr
         (public_key, ethereum_address) =
             (algorithms::public_key(key, &latest, &[])?, latest.ethereum_address());
     }
+    let is_from_kes =
+        key.imported && store::version(key, *key.stored_versions().start(), view)?.stored().is_from_kes();
     let deletion_ms = match store::deletion_ms(key) {
         Some(at_ms) => view.postponed_ms(&[store::DELETE, &key.name])?.max(Some(at_ms)),
         None => None,
@@ -178,7 +189,7 @@ fn metadata(key: &Key, view: &mut MountView) -> Result<Map<String, Value>, ApiEr
         "parameter_set": key.key_type.parameter_set(),
         "usage": key.usage.map(|usage| usage.to_string()),
         "state": key.state.to_string(),
-        "origin": key.origin(),
+        "origin": if is_from_kes { "kes" } else { key.origin() },
         "hsm": key.hsm,
         "creation_time": rfc3339(key.created_ms),
         "update_time": rfc3339(key.updated_ms),

@@ -25,12 +25,14 @@ use keystead_keys::{Error, SLOW_STACK_BYTES};
 use super::tools;
 use crate::{
     framework::{
-        Access, Description, Engine, EngineRequest, EngineRoute, MountView, dispatch, reads, route, writes,
+        Access, Also, Description, Engine, EngineRequest, EngineRoute, MountView, OwnName, dispatch, reads,
+        route, writes,
     },
     logical::{
         ApiError, HandlerResult, KeyErrorCode,
         Operation::{Delete, List, Read, Update},
     },
+    policy::Capability,
     secret::wiping_stack,
     state::{CpuQueue, Preparation},
 };
@@ -38,6 +40,11 @@ use crate::{
 /// Maximum length of the versions in the response of a request that writes. That response is part
 /// of a log entry, whose size is limited.
 const MAX_RECORDED_BYTES: usize = 256 << 10;
+
+/// A new alias takes a name, so the client must be allowed to create a key of that name.
+const TAKES_NAMES: Also = Also::Needs(Capability::Update, "keys/<aliases>");
+/// In Vault, only the configuration of a key can stop its use.
+const CONFIGURES: Also = Also::NeedsIfWildcard(Capability::Update, "keys/{name}/config");
 
 /// The secrets engine `transit`.
 pub struct Transit;
@@ -49,7 +56,7 @@ static DESCRIPTION: LazyLock<Description> = LazyLock::new(|| Description {
     help: "Encrypts, decrypts, signs and verifies data with keys that stay in the vault. It stores no data.",
     routes: routes_of_a_key()
         .into_iter()
-        .map(|route| route.aliases(store::own_name))
+        .map(|route| route.aliases(|name, view| Ok(store::own_name(name, view)?.map(OwnName::Exact))))
         .chain(other_routes())
         .chain(kes::routes())
         .collect(),
@@ -76,13 +83,14 @@ fn routes_of_a_key() -> Vec<EngineRoute> {
         post("keys/{name}/config", writes(keys::configure)),
         post("keys/{name}/rotate", writes(keys::rotate)),
         post("keys/{name}/trim", writes(keys::trim)),
-        read("keys/{name}/metadata", reads(life_cycle::read_metadata)),
-        post("keys/{name}/metadata", writes(life_cycle::write_metadata)),
-        post("keys/{name}/enable", writes(life_cycle::enable)),
-        post("keys/{name}/disable", writes(life_cycle::disable)),
-        // A DELETE, so that only a policy that may delete keys can schedule a deletion.
-        delete("keys/{name}/scheduled", writes(life_cycle::schedule_deletion)),
-        post("keys/{name}/cancel-deletion", writes(life_cycle::cancel_deletion)),
+        read("keys/{name}/metadata", reads(life_cycle::read_metadata))
+            .also(&[Also::NeedsIfWildcard(Capability::Read, "keys/{name}")]),
+        post("keys/{name}/metadata", writes(life_cycle::write_metadata)).also(&[CONFIGURES, TAKES_NAMES]),
+        post("keys/{name}/enable", writes(life_cycle::enable)).also(&[CONFIGURES]),
+        post("keys/{name}/disable", writes(life_cycle::disable)).also(&[CONFIGURES]),
+        delete("keys/{name}/scheduled", writes(life_cycle::schedule_deletion))
+            .also(&[Also::Needs(Capability::Delete, "keys/{name}")]),
+        post("keys/{name}/cancel-deletion", writes(life_cycle::cancel_deletion)).also(&[CONFIGURES]),
         post("keys/{name}/csr", reads(certificates::create_csr)),
         post("keys/{name}/set-certificate", writes(certificates::set_chain)),
         post("keys/{name}/import_version", writes(import::import_version)),
@@ -100,10 +108,11 @@ fn other_routes() -> Vec<EngineRoute> {
     let random = reads(|request, fields, _| tools::random(path_below(request), fields));
     vec![
         route("keys", &[List], Access::Token, reads(keys::list)),
-        route("metadata", &[List], Access::Token, reads(life_cycle::list_metadata)),
+        route("metadata", &[List], Access::Token, reads(life_cycle::list_metadata))
+            .also(&[Also::NeedsIfWildcard(Capability::List, "keys/")]),
         // These two refuse an alias: a client that creates a key must not get the key of another one.
-        post("keys/{name}", writes(keys::create)),
-        post("keys/{name}/import", writes(import::import)),
+        post("keys/{name}", writes(keys::create)).also(&[TAKES_NAMES]),
+        post("keys/{name}/import", writes(import::import)).also(&[TAKES_NAMES]),
         read("wrapping_key", writes(import::read_wrapping_key)),
         post("restore", writes(backup::restore)),
         post("restore/*", writes(backup::restore)),

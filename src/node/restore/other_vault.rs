@@ -8,7 +8,7 @@
 //!   no log entry can replace the keys with which they sign entries and the member directory.
 
 use std::{
-    path::{Path, PathBuf},
+    path::Path,
     sync::Arc,
     time::{Duration, Instant},
 };

@@ -74,7 +74,7 @@ async fn a_recovery_restarts_the_period() {
     let began = Instant::now();
     let (cluster, transit) = vault_with_pending_deletion().await;
     cluster.at(0).stop().await.unwrap();
-    let is_overdue = || if began.elapsed() > WAIT { Ok(()) } else { Err("it is too early") };
+    let is_overdue = || if began.elapsed() > WAIT { Ok(()) } else { Err("it is too early".to_owned()) };
     wait::until_now("the time of the deletion", 2 * WAIT, is_overdue).await.unwrap();
     let recovered = super::recover::recover(&cluster, 0, &[], "yes\n").await;
     assert!(recovered.stdout.contains("sys/pending-deletions"), "{recovered:?}");

@@ -182,8 +182,9 @@ async fn a_restore_destroys_no_object() {
         create(node, "clock", "aes256-gcm96").await;
         let path = format!("transit/keys/clock/scheduled?after={seconds}s");
         node.call("DELETE", &path, None).await.unwrap().ok().unwrap();
-        let is_gone =
-            || async { if read(node, "keys/clock").await.status == 404 { Ok(()) } else { Err("it exists") } };
+        let is_gone = || async {
+            if read(node, "keys/clock").await.status == 404 { Ok(()) } else { Err("it exists".to_owned()) }
+        };
         wait::until("the deletion", 2 * TIMEOUT, is_gone).await.unwrap();
     };
     node.call("DELETE", "transit/keys/k/scheduled?after=20s", None).await.unwrap().ok().unwrap();

@@ -10,7 +10,7 @@ use super::{
     created_at, fail, list, print_info, text, transit_mount,
 };
 use crate::{
-    cli::{Command, Flag, Invocation, Kind, Outcome, session::Session},
+    cli::{Command, Flag, Invocation, Kind, Outcome, RequestError, session::Session},
     policy::kes::is_valid_name,
     server::kes::{AccessRules, KesFile, is_identity},
 };
@@ -92,9 +92,14 @@ pub const COMMANDS: &[Command] = &[
         about: "Imports the policies and identities of a configuration file of KES into a cluster:\n\n    \
                 $ {program} kes policy import kes-config.yaml\n\nThe command changes nothing if the file \
                 has a restriction that the import cannot enforce, or if the cluster has other rules for \
-                one of its policies or identities. You can repeat it.",
+                one of its policies or identities, or if a pattern reaches keys that are not from KES. You can repeat it.",
         flags: &[
             Flag::new("ignore-unenforced", Kind::Bool, "Import despite restrictions that are not enforced."),
+            Flag::new(
+                "allow-other-keys",
+                Kind::Bool,
+                "Import although a pattern reaches keys that are not from KES.",
+            ),
             Flag::new("force", Kind::Bool, "Replace policies and identities that differ from the file."),
             MOUNT,
         ],
@@ -210,6 +215,19 @@ fn import(invocation: &mut Invocation<'_, '_>) -> Outcome {
     }
 
     let (session, mount) = transit_mount(invocation)?;
+    if !invocation.flags.bool("allow-other-keys") {
+        let reached = other_keys_reached(&session, &mount, &rules).map_err(|error| {
+            invocation.report_api_error(&format!("Error reading the keys of {mount}/"), &error)
+        })?;
+        if !reached.is_empty() {
+            let text = format!(
+                "nothing was imported: these keys of {mount}/ are not from KES, and the policies reach them: {}. Use \
+                 a mount of its own for KES (-mount), or add -allow-other-keys",
+                reached.join(", ")
+            );
+            return Err(fail(invocation, &text));
+        }
+    }
     let policies = rules.policies.iter().map(|(name, policy)| {
         (format!("{mount}/kes/policies/{name}"), json!({ "allow": policy.allow, "deny": policy.deny }))
     });
@@ -243,6 +261,30 @@ fn import(invocation: &mut Invocation<'_, '_>) -> Outcome {
         ));
     }
     Ok(0)
+}
+
+/// Returns the keys of a mount that are not from KES, and that a policy of the file can use.
+///
+/// In KES, a `*` meant only the keys of that server.
+fn other_keys_reached(
+    session: &Session,
+    mount: &str,
+    rules: &AccessRules,
+) -> Result<Vec<String>, RequestError> {
+    const USES: [&str; 5] = ["generate", "encrypt", "decrypt", "hmac", "delete"];
+    let (listed, mut reached) = (session.list(&format!("{mount}/keys"))?.unwrap_or_default(), Vec::new());
+    for name in listed.keys().into_iter().flatten().filter_map(Value::as_str) {
+        let paths = USES.map(|operation| format!("/v1/key/{operation}/{name}"));
+        if rules.policies.values().any(|policy| paths.iter().any(|path| policy.allows(path))) {
+            let metadata = session.preread(&format!("{mount}/keys/{name}/metadata"), &[])?;
+            let metadata = Value::from(metadata.and_then(|found| found.data).unwrap_or_default());
+            // The KES API gives this tag to the keys that it creates.
+            if metadata["origin"] != "kes" && metadata["tags"].get("created_by").is_none() {
+                reached.push(name.to_owned());
+            }
+        }
+    }
+    Ok(reached)
 }
 
 /// Returns the rules of a file, and a message for each restriction that they do not include.

@@ -8,8 +8,10 @@ use serde_json::{Map, Value};
 
 use crate::{
     cli::{RequestError, Session},
+    core::pipeline::rights,
     logical::RequestPath,
-    policy::{Acl, Policy},
+    policy::{Acl, Capability, Policy},
+    state::{MountEntry, MountTable},
 };
 
 /// The last segments that the paths for signatures and HMACs can have.
@@ -28,6 +30,8 @@ pub fn allowed_uses(
 ) -> Result<BTreeMap<String, Vec<&'static str>>, RequestError> {
     let mut allowed = BTreeMap::from([("root".to_owned(), vec!["everything"])]);
     let uses = uses(record);
+    let transit = MountEntry::new(&format!("{mount}/"), "transit", "transit", "");
+    let mounts = MountTable { mounts: vec![transit], ..MountTable::default() };
     let names = session.list("sys/policies/acl")?.unwrap_or_default();
     for name in names.keys().into_iter().flatten().filter_map(Value::as_str).filter(|name| *name != "root") {
         let policy = session.read(&format!("sys/policies/acl/{name}"), &[])?;
@@ -39,7 +43,9 @@ pub fn allowed_uses(
         let grants = |capability: &str, path: &str| {
             let paths = policy.rules.iter().map(|rule| fill_in(&format!("{mount}/{path}"), &rule.path));
             let mut paths = paths.filter_map(|path| RequestPath::from_decoded(path).ok());
-            paths.any(|path| acl.capabilities(&path).contains(&capability))
+            let capability = Capability::parse(capability);
+            capability
+                .is_some_and(|capability| paths.any(|path| rights::grants(&acl, capability, &path, &mounts)))
         };
         let granted = uses.iter().filter(|one| one.paths.iter().any(|path| grants(one.capability, path)));
         let granted: Vec<_> = granted.map(|one| one.name).collect();

@@ -7,6 +7,7 @@ use serde_json::{Map, Value};
 use crate::{
     barrier::MountId,
     core::pipeline::{Access, Call, Caller, Route, reads, route, writes},
+    framework::Also,
     logical::{
         ApiError, HandlerResult,
         Operation::{Delete, List, Read, Update},
@@ -16,7 +17,7 @@ use crate::{
         record::upgrade_needed,
         time::rfc3339,
     },
-    policy,
+    policy::{self, Capability},
     state::Transaction,
     token::{
         TokenRecord, TokenType,
@@ -33,7 +34,8 @@ const MAX_DESCRIPTION_BYTES: usize = 1_024;
 /// The endpoints below `sys/access-keys`.
 pub(in crate::core) fn routes() -> Vec<Route> {
     vec![
-        route("sys/access-keys", &[Update], Access::Token, writes(create)),
+        route("sys/access-keys", &[Update], Access::Token, writes(create))
+            .also(&[Also::NeedsIfWildcard(Capability::Update, "auth/token/create-orphan")]),
         route("sys/access-keys", &[List], Access::Token, reads(list)),
         route("sys/access-keys/*", &[Read], Access::Token, reads(read)),
         route("sys/access-keys/*", &[Delete], Access::Token, writes(revoke)),
@@ -86,6 +88,8 @@ fn create(call: &Call<'_>, fields: CreateFields, txn: &mut Transaction) -> Handl
         description: fields.description,
         created_ms: txn.now_ms(),
         created_by: creator.display_name.clone(),
+        entity_id: creator.entity_id.clone(),
+        login_alias: creator.login_alias.clone(),
     };
     txn.store(&[FOLDER, &id], &key)?;
     let (created, policies) = (id.clone(), key.policies.join(","));
@@ -109,8 +113,8 @@ fn check_policies(
         return Err(ApiError::invalid("an access key needs at least one policy, and cannot have \"root\""));
     }
     let acl = call.core.policies.acl(creator, call.unsealed, txn)?;
-    let path = RequestPath::from_decoded("auth/token/create".to_owned()).expect("the path is valid");
-    let may_give_all = acl.is_root() || acl.capabilities(&path).contains(&"sudo");
+    let may_give_all =
+        acl.grants(Capability::Sudo, &RequestPath::for_policies("auth/token/create".to_owned()));
     if !may_give_all && !policies.iter().all(|name| creator.policies.contains(name)) {
         return Err(ApiError::invalid(
             "the policies of an access key must be a subset of your token's, unless it has sudo on auth/token/create",
@@ -157,6 +161,7 @@ fn describe(key: &AccessKey) -> Map<String, Value> {
         ("created_by", key.created_by.as_str().into()),
         ("creation_time", rfc3339(key.created_ms).into()),
         ("description", key.description.as_str().into()),
+        ("entity_id", key.entity_id.as_str().into()),
         ("policies", key.policies.clone().into()),
     ])
 }

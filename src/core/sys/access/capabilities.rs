@@ -8,18 +8,21 @@ use serde_json::{Map, Value, json};
 use super::tokens::{AccessorField, TokenField};
 use crate::{
     core::pipeline::{
-        Access, Call, Caller, Route, canonical, engine_requests::engine_access, reads, route, routes,
+        Access, Call, Caller, Route, aliases, canonical, reads,
+        rights::{self, PolicyCheck},
+        route,
     },
+    framework::Also,
     identity::Store,
     logical::{
         ApiError, HandlerResult,
         Operation::{self, Read, Update},
-        RequestPath, ResponseBody,
+        ResponseBody,
         fields::{NoFields, Seconds, Unparsed},
         json,
     },
-    policy::{Acl, AclDecision, AclRequest, Capability},
-    state::{MountTable, Transaction, blocking_if},
+    policy::Capability,
+    state::{Transaction, blocking_if},
     token::{self, TokenRecord},
 };
 
@@ -31,7 +34,9 @@ pub(in crate::core) fn routes() -> Vec<Route> {
         route("sys/capabilities-accessor", &[Update], Access::Token, reads(of_accessor))
             .without_field_warnings(),
         route("sys/internal/ui/resultant-acl", &[Read], Access::Token, reads(resultant_acl)),
-        route("sys/policies/explain", &[Update], Access::Sudo, reads(explain)).without_field_warnings(),
+        route("sys/policies/explain", &[Update], Access::Sudo, reads(explain))
+            .without_field_warnings()
+            .also(&[Also::NeedsIfWildcard(Capability::Update, "sys/capabilities")]),
     ]
 }
 
@@ -67,67 +72,8 @@ struct ExplainFields {
 
 /// Lists with this number of paths and more are checked on a thread for blocking work.
 const LONG_LIST: usize = 1_000;
-
-/// Whether policies allow a request, and why.
-pub(crate) struct PolicyCheck<'a> {
-    /// Whether the request is permitted.
-    pub allowed: bool,
-    /// Why, as a sentence for the operator.
-    pub reason: String,
-    /// The result of the access control list, with the rule that applied.
-    pub decision: AclDecision<'a>,
-}
-
-/// Returns the canonical path for a request to `path`, as policies and handlers see it.
-///
-/// That of a LIST request ends in a slash.
-pub(crate) fn canonical_request_path(
-    path: &str,
-    operation: Operation,
-    mounts: &MountTable,
-) -> Result<RequestPath, ApiError> {
-    let path = RequestPath::from_decoded(path.trim_start_matches('/').to_owned());
-    let mut path = path.map_err(|error| ApiError::invalid(format!("path: {error}")))?;
-    if operation == Operation::List {
-        path = path.into_folder();
-    }
-    canonical::resolve(&mut path, operation, Some(mounts));
-    Ok(path)
-}
-
-/// Checks whether policies grant a capability on a path, as for a real request.
-///
-/// Some paths also need `sudo`.
-pub(crate) fn check_policies<'a>(
-    acl: &'a Acl,
-    capability: Capability,
-    path: &RequestPath,
-    mounts: &MountTable,
-    data: &Map<String, Value>,
-    wrap_ttl_s: Option<u64>,
-) -> PolicyCheck<'a> {
-    let operation = capability.operation();
-    let route = routes::find(path, operation);
-    let access = if route.is_engine_route() { engine_access(mounts, path, operation) } else { route.access };
-    // On all other paths a write is an update, even if it creates something.
-    let has_create = route.is_engine_route() || path.as_str().starts_with(token::ROLES);
-    let creates = capability == Capability::Create && has_create;
-    let decision = acl.authorize(&AclRequest { operation, creates, path, data, wrap_ttl_s });
-    if capability == Capability::Sudo {
-        let reason =
-            if decision.sudo { decision.text() } else { "no rule grants sudo on the path".to_owned() };
-        return PolicyCheck { allowed: decision.sudo, reason, decision };
-    }
-    if matches!(access, Access::Public | Access::OptionalToken) {
-        let reason = "the path needs no policy".to_owned();
-        return PolicyCheck { allowed: true, reason, decision };
-    }
-    if decision.allowed() && access == Access::Sudo && !decision.sudo {
-        let reason = "the path also needs sudo, which the rule does not grant".to_owned();
-        return PolicyCheck { allowed: false, reason, decision };
-    }
-    PolicyCheck { allowed: decision.allowed(), reason: decision.text(), decision }
-}
+/// Maximum number of paths in one request whose aliases are looked up.
+const MAX_LOOKUPS: usize = 1_000;
 
 fn of_token(
     call: &Call<'_>,
@@ -173,22 +119,41 @@ fn capabilities(
     let acl = core.policies.acl(record, unsealed, txn)?;
     let mounts = core.mounts.table(&unsealed.barrier, txn)?;
     let mut data = Map::new();
+    let mut lookups = 0;
+    let mut granted_on = |path: &str| {
+        let is_folder = path.ends_with('/');
+        let named = canonical::request_path(path, if is_folder { Operation::List } else { Read }, &mounts);
+        // The server refuses every request for such a path.
+        let Ok(named) = named else { return Ok(Vec::new()) };
+        let has_aliases = |operation| aliases::route_with_aliases(&mounts, &named, operation).is_some();
+        lookups += usize::from(has_aliases(Read) || has_aliases(Update));
+        if lookups > MAX_LOOKUPS {
+            return Err(ApiError::invalid(format!("send at most {MAX_LOOKUPS} paths of keys at a time")));
+        }
+        let mut granted = Vec::new();
+        for capability in Capability::ALL.into_iter().filter(|one| *one != Capability::Deny) {
+            let mut path = named.clone();
+            // A listing has no aliases. Its capability is shown for the object that the path names.
+            let operation = Some(capability.operation()).filter(|one| *one != Operation::List);
+            aliases::resolve(&mut path, operation.unwrap_or(Read), &mounts, unsealed, txn)?;
+            if rights::grants(&acl, capability, &path, &mounts) {
+                granted.push(capability.name());
+            }
+        }
+        Ok(granted)
+    };
     // Every token may send this request, with up to 100,000 paths.
     blocking_if(paths.len() > LONG_LIST, || {
         for path in paths {
-            let operation = if path.ends_with('/') { Operation::List } else { Operation::Read };
-            let shown = match canonical_request_path(path, operation, &mounts) {
-                Ok(path) => acl.capabilities(&path),
-                Err(_) if acl.is_root() => vec!["root"],
-                // The server refuses every request for such a path.
-                Err(_) => vec!["deny"],
-            };
+            let granted = if acl.is_root() { vec!["root"] } else { granted_on(path)? };
+            let shown = if granted.is_empty() { vec!["deny"] } else { granted };
             if paths.len() == 1 {
                 data.insert("capabilities".to_owned(), shown.clone().into());
             }
             data.insert(path.clone(), shown.into());
         }
-    });
+        Ok::<_, ApiError>(())
+    })?;
     Ok(ResponseBody::data_and_top_level(data))
 }
 
@@ -229,9 +194,10 @@ fn explain(
     let parameters = fields.parameters.object(&request.data)?.unwrap_or(&empty);
     let wrap_ttl_s = fields.wrap_ttl.and_then(|seconds| u64::try_from(seconds.0).ok());
     let mounts = core.mounts.table(&unsealed.barrier, txn)?;
-    let path = canonical_request_path(&path, capability.operation(), &mounts)?;
+    let mut path = canonical::request_path(&path, capability.operation(), &mounts)?;
+    aliases::resolve(&mut path, capability.operation(), &mounts, unsealed, txn)?;
     let PolicyCheck { allowed, reason, decision } =
-        check_policies(&acl, capability, &path, &mounts, parameters, wrap_ttl_s);
+        rights::explain(&acl, capability, &path, &mounts, parameters, wrap_ttl_s);
     let sources: Vec<Value> =
         decision.sources.iter().map(|(policy, line)| json!({ "line": line, "policy": policy })).collect();
     let data = json!({

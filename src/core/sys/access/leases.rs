@@ -7,6 +7,7 @@ use serde_json::{Map, Value, json};
 use crate::{
     barrier::MountId,
     core::pipeline::{Access, Call, Caller, Route, reads, route, writes},
+    framework::Also,
     framework::list_response,
     lease::{self, Lease, path_below, revoke_prefix},
     logical::{
@@ -26,16 +27,20 @@ pub(in crate::core) fn routes() -> Vec<Route> {
         route("sys/leases/lookup", &[List], Access::Sudo, reads(list)),
         route("sys/leases/lookup", &[Update], Access::Token, reads(lookup)),
         route("sys/leases/lookup/*", &[List], Access::Sudo, reads(list)),
-        route("sys/leases/renew", &[Update], Access::Token, writes(renew)),
+        route("sys/leases/renew", &[Update], Access::Token, writes(renew))
+            .also(&[Also::NoDeny("sys/leases/renew/<lease_id>")]),
         route("sys/leases/renew/*", &[Update], Access::Token, writes(renew)),
-        route("sys/leases/revoke", &[Update], Access::Token, writes(revoke)),
+        route("sys/leases/revoke", &[Update], Access::Token, writes(revoke))
+            .also(&[Also::NoDeny("sys/leases/revoke/<lease_id>")]),
         route("sys/leases/revoke/*", &[Update], Access::Token, writes(revoke)),
         route("sys/leases/revoke-prefix/*", &[Update], Access::Sudo, writes(revoke_below)),
         route("sys/leases/revoke-force/*", &[Update], Access::Sudo, writes(revoke_below)),
         route("sys/leases/tidy", &[Update], Access::Sudo, writes(tidy)),
-        route("sys/renew", &[Update], Access::Token, writes(renew)),
+        route("sys/renew", &[Update], Access::Token, writes(renew))
+            .also(&[Also::NoDeny("sys/renew/<lease_id>")]),
         route("sys/renew/*", &[Update], Access::Token, writes(renew)),
-        route("sys/revoke", &[Update], Access::Token, writes(revoke)),
+        route("sys/revoke", &[Update], Access::Token, writes(revoke))
+            .also(&[Also::NoDeny("sys/revoke/<lease_id>")]),
         route("sys/revoke/*", &[Update], Access::Token, writes(revoke)),
         route("sys/revoke-prefix/*", &[Update], Access::Sudo, writes(revoke_below)),
         route("sys/revoke-force/*", &[Update], Access::Sudo, writes(revoke_below)),

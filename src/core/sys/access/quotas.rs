@@ -68,7 +68,7 @@ fn quota_name<'a>(call: &Call<'a>) -> Result<&'a str, ApiError> {
 
 /// Gives the path that a new quota applies to its canonical form.
 fn canonical(mut scope: ScopeFields, mounts: &MountTable) -> ScopeFields {
-    scope.path = canonical_path(scope.path.trim_start_matches('/'), Update, Some(mounts)).into_owned();
+    scope.path = canonical_path(scope.path.trim_start_matches('/'), Update, Some(mounts)).0.into_owned();
     scope
 }
 
