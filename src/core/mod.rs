@@ -76,6 +76,8 @@ pub struct Core {
     in_flight: InFlightRequests,
     single_flight: SingleFlight,
     record_locks: RecordLocks,
+    /// The locks of exclusive preparations. No write waits for them.
+    preparation_locks: RecordLocks,
     uploads: Arc<tokio::sync::Semaphore>,
 
     // Positions of the leader's background work.
@@ -112,6 +114,7 @@ impl Core {
             in_flight: InFlightRequests::default(),
             single_flight: SingleFlight::default(),
             record_locks: RecordLocks::default(),
+            preparation_locks: RecordLocks::default(),
             uploads: Arc::new(tokio::sync::Semaphore::new(MAX_UPLOADS)),
             lease_sweep: tokio::sync::Mutex::default(),
             recount: tokio::sync::Mutex::default(),

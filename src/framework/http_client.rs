@@ -10,13 +10,14 @@ use keystead_client::{
 };
 use keystead_tls::ClientTls;
 use parking_lot::Mutex;
-use tokio::{sync::Semaphore, time::timeout};
+
+use crate::state::{FairQueue, preparing_client};
 
 /// Time limit of one call, from connecting to the last byte of the response.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a call waits for its turn.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(15);
-/// Number of calls that one client makes at the same time.
+/// Number of calls that one client makes at the same time. The addresses of requests take turns.
 const MAX_CALLS: usize = 32;
 const MAX_RESPONSE_BYTES: usize = 1 << 20;
 /// Number of servers to which one client keeps connections open.
@@ -30,7 +31,7 @@ const MAX_SERVERS: usize = 8;
 /// It uses the proxies of `HTTPS_PROXY`, `HTTP_PROXY` and `NO_PROXY`. It never sends a vault token.
 pub struct HttpClient {
     tls: ClientTls,
-    turns: Semaphore,
+    turns: Arc<FairQueue>,
     /// The transports by the origin of their server, and by whether they follow a redirect.
     transports: Mutex<HashMap<(String, bool), Arc<Client>>>,
 }
@@ -46,7 +47,7 @@ impl HttpClient {
         let ca_pem = (!ca_pem.trim().is_empty()).then(|| ca_pem.to_owned());
         Self {
             tls: ClientTls { ca_pem, ..ClientTls::default() },
-            turns: Semaphore::new(MAX_CALLS),
+            turns: FairQueue::new(MAX_CALLS),
             transports: Mutex::default(),
         }
     }
@@ -96,7 +97,7 @@ impl HttpClient {
             values.push((name.clone(), value));
         }
 
-        let Ok(Ok(_turn)) = timeout(QUEUE_TIMEOUT, self.turns.acquire()).await else {
+        let Ok(_turn) = self.turns.acquire_within(&preparing_client(), QUEUE_TIMEOUT).await else {
             return Err(HttpError(format!("too many requests wait for an answer of {authority}")));
         };
         let response = Box::pin(transport.request(method, &path, body, &values)).await;

@@ -127,8 +127,13 @@ impl FailedLogins {
             true => format!("user:{name}"),
             false => format!("unknown:{}", u16::from_be_bytes(random_array()) % UNKNOWN_RECORDS),
         };
-        let failures = view.get(&["lockout", &record])?;
+        let failures = view.get_unbound(&["lockout", &record])?;
         Ok(Self { record, failures, config: LockoutConfig::stored(view)?.unwrap_or(server) })
+    }
+
+    /// Whether a failure of the user is stored.
+    pub fn is_stored(&self) -> bool {
+        self.failures.is_some()
     }
 
     /// Whether the user is locked out at the time `now_ms`.

@@ -212,12 +212,16 @@ impl<'a> Challenge<'a> {
 
     /// Whether the entity may enrol in a method during this login, to satisfy `rule`.
     ///
-    /// It may not if it has a secret for any method of `rule`. Otherwise a stolen password would be
-    /// enough to bypass that secret.
+    /// An entity that has a secret may enrol only if this login also needs a code of such a secret.
+    /// Otherwise a stolen password would be enough to bypass it, here or at another mount.
     fn may_enrol(&self, rule: &Enforcement, method_id: &str) -> bool {
+        let has_secret = |id: &String| self.secrets.by_method.contains_key(id);
+        let needs_own_code = |rule: &Enforcement| rule.method_ids.iter().any(has_secret);
         rule.method_ids.iter().any(|id| id == method_id)
             && self.config.methods.get(method_id).is_some_and(|method| method.self_enrollment)
-            && !rule.method_ids.iter().any(|id| self.secrets.by_method.contains_key(id))
+            && !needs_own_code(rule)
+            && (!self.config.methods.keys().any(has_secret)
+                || self.enforcements.iter().any(|(_, rule)| needs_own_code(rule)))
     }
 
     /// Stores the login as pending, and tells the client which codes it needs.

@@ -5,6 +5,7 @@
 
 mod action;
 mod auth_method;
+mod call_budget;
 mod engine;
 pub mod help;
 mod http_client;
@@ -19,6 +20,7 @@ mod view;
 pub use self::{
     action::{EngineRoute, OwnName, dispatch, reads, writes},
     auth_method::{AuthMethod, Login, login_response, renew_groups},
+    call_budget::CallBudget,
     engine::{Description, Engine, EngineRequest, list_response, to_json_bytes},
     http_client::{HttpClient, HttpError},
     login_log::LoginLog,

@@ -89,6 +89,19 @@ impl<'a> MountView<'a> {
         self.get_bytes(path, T::KIND)?.map(|bytes| T::from_bytes(&bytes)).transpose()
     }
 
+    /// Like [`get`](Self::get), but a change of the record does not repeat [slow work](Self::prepare).
+    ///
+    /// It is for a record that the work does not use, such as a count of failed logins.
+    pub fn get_unbound<T: Record>(&mut self, path: &[&str]) -> Result<Option<T>, ApiError> {
+        self.txn.unbind(self.root, &full_path(&self.owner, path))?;
+        self.get(path)
+    }
+
+    /// Treats all records that were read so far like those of [`get_unbound`](Self::get_unbound).
+    pub fn unbind_all(&mut self) {
+        self.txn.unbind_all();
+    }
+
     /// Like [`get`](Self::get), but decrypts and parses the record only once for each change.
     ///
     /// The value is never stale. It is dropped when the node is sealed.
@@ -169,27 +182,28 @@ impl<'a> MountView<'a> {
     ///
     /// The first call returns an error, which the caller must pass on. The handler or task runs again
     /// when the work is done. Then the call succeeds, and [`prepared`](Self::prepared) has the result.
-    /// The work is repeated if a record that `start` has read changes meanwhile.
+    /// The work is repeated if the mount is replaced meanwhile, or if a record changes that `start` or
+    /// the handler has read so far. See [`get_unbound`](Self::get_unbound) for the exception.
     pub fn prepare(
         &mut self,
         start: impl FnOnce(&mut MountView) -> Result<Preparation, ApiError>,
     ) -> Result<(), ApiError> {
-        if self.txn.is_prepared() {
+        if self.txn.is_prepared(self.root) {
             return Ok(());
         }
         let Self { unsealed, mount, root, hsms, .. } = *self;
         let owner = self.owner.clone();
-        Err(self.txn.prepare(|txn| start(&mut MountView { txn, unsealed, mount, root, owner, hsms })))
+        Err(self.txn.prepare(root, |txn| start(&mut MountView { txn, unsealed, mount, root, owner, hsms })))
     }
 
     /// Returns the result of the slow work. Fails if there is none of the type `T`.
     pub fn prepared<T: Clone + 'static>(&self) -> Result<T, ApiError> {
-        self.txn.prepared()
+        self.try_prepared().ok_or_else(|| ApiError::internal("preparing a request", &"it has no result"))
     }
 
     /// Like [`prepared`](Self::prepared), but it is no error if there is no result of the type `T`.
     pub fn try_prepared<T: Clone + 'static>(&self) -> Option<T> {
-        self.txn.try_prepared()
+        self.txn.prepared(self.root)
     }
 
     /// Keeps the writes so far: they are committed even if the request fails later.

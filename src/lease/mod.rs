@@ -31,9 +31,9 @@ pub const REVOCATIONS_PATH: [&str; 1] = ["revocations"];
 const PROGRESS_PATH: [&str; 1] = ["due-swept"];
 /// Maximum number of revoked prefixes whose leases are being deleted.
 const MAX_REVOCATIONS: usize = 1_024;
-/// Maximum number of revoked prefixes that are kept after their leases were deleted. They also
-/// invalidate batch tokens, which have no records.
-const MAX_CLEARED: usize = 256;
+/// Maximum size of the revoked prefixes that are kept after their leases were deleted. They also
+/// invalidate batch tokens, which have no records. That is enough for about 4,000.
+const MAX_CLEARED_BYTES: usize = 256 << 10;
 /// Maximum number of leases that a transaction revokes.
 const MAX_LEASES: usize = 25;
 /// Number of transactions at a time, by the minimum delay in minutes. More of them slow down other
@@ -80,6 +80,9 @@ record!(FirstMinute, DUE);
 /// path of a request cannot contain it.
 const METHOD_PREFIX: &str = "auth//";
 
+/// This stands for all batch tokens. It replaces the oldest revocations when they are too many.
+const ALL_BATCH_TOKENS: &str = "auth//batch";
+
 /// A revoked prefix.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 struct Revocation {
@@ -113,6 +116,11 @@ impl Revocations {
         ended.filter_map(|ended| ended.prefix.strip_prefix(METHOD_PREFIX)).any(|id| id == method.to_string())
     }
 
+    /// Whether a batch token is as old as a revocation that is no longer stored.
+    pub fn covers_batch(&self, created_ms: u64) -> bool {
+        self.0.first().is_some_and(|ended| ended.prefix == ALL_BATCH_TOKENS && created_ms <= ended.at_ms)
+    }
+
     /// Notes that the records below a prefix are deleted. The prefix is removed, unless it can
     /// invalidate batch tokens.
     fn clear(&mut self, at: usize) {
@@ -123,12 +131,20 @@ impl Revocations {
         self.forget_oldest();
     }
 
+    /// Makes room without reviving a token: older batch tokens end with a forgotten revocation.
     fn forget_oldest(&mut self) {
-        let cleared = self.0.iter().filter(|ended| ended.cleared).count();
-        if cleared > MAX_CLEARED
-            && let Some(oldest) = self.0.iter().position(|ended| ended.cleared)
+        let can_go = |ended: &Revocation| ended.cleared && ended.prefix != ALL_BATCH_TOKENS;
+        while self.0.iter().filter(|ended| can_go(ended)).map(|ended| ended.prefix.len() + 24).sum::<usize>()
+            > MAX_CLEARED_BYTES
+            && let Some(oldest) = self.0.iter().position(can_go)
         {
-            self.0.remove(oldest);
+            let at_ms = self.0.remove(oldest).at_ms;
+            match self.0.first_mut().filter(|first| first.prefix == ALL_BATCH_TOKENS) {
+                Some(all) => all.at_ms = all.at_ms.max(at_ms),
+                None => {
+                    self.0.insert(0, Revocation { prefix: ALL_BATCH_TOKENS.to_owned(), at_ms, cleared: true })
+                }
+            }
         }
     }
 
@@ -468,4 +484,23 @@ fn revoke_lease(
     }
     token::revoke(txn, hash, &record)?;
     Ok(true)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn forgotten_revocation_revives_no_batch_token() {
+        let mut all = Revocations::default();
+        for at_ms in 1..=300 {
+            all.0.push(Revocation {
+                prefix: format!("auth/{at_ms}/{}", "x".repeat(1_000)),
+                at_ms,
+                cleared: true,
+            });
+            all.forget_oldest();
+        }
+        assert!(all.0.len() < 300 && all.covers_batch(1) && !all.covers_batch(100));
+    }
 }

@@ -94,6 +94,11 @@ impl FairQueue {
     /// # Cancel safety
     /// A dropped future leaves the queue.
     pub async fn acquire(self: &Arc<Self>, client: &str) -> Result<Permit, ApiError> {
+        self.acquire_within(client, MAX_WAIT).await
+    }
+
+    /// Like [`acquire`](Self::acquire), with another time limit.
+    pub async fn acquire_within(self: &Arc<Self>, client: &str, limit: Duration) -> Result<Permit, ApiError> {
         let busy = || ApiError::Busy("too many requests of this kind at once; try again".to_owned());
         let address = client_address::ip(client).map(client_network);
         let _waiting: FairPermit = self.waiting.try_acquire(address, 1).map_err(|_| busy())?;
@@ -110,7 +115,7 @@ impl FairQueue {
                 state.turns.push_back(address);
             }
         }
-        match tokio::time::timeout(MAX_WAIT, permit).await {
+        match tokio::time::timeout(limit, permit).await {
             Ok(Ok(permit)) => Ok(permit),
             _ => Err(busy()),
         }

@@ -16,14 +16,15 @@ mod transaction;
 
 pub use self::{
     blocking::blocking_if,
-    cpu_work::CpuQueue,
+    cpu_work::{CpuQueue, run as run_on_cpu},
+    fair_queue::FairQueue,
     mount_moves::MountMove,
     mounts::{
         DEFAULT_LEASE_TTL_S, LeaseLimits, MOUNTS_PATH, MountCache, MountEntry, MountTable, PLUGIN_VERSION,
         TRIM_SLASHES, is_reserved,
     },
     parsed_cache::{Cacheable, ParsedCache},
-    preparation::Preparation,
+    preparation::{Preparation, preparing_client},
     record_cache::RecordCache,
     transaction::{
         ListEntry, ListingPermit, Transaction, open_any, open_response, record_key, seal_record,

@@ -4,23 +4,46 @@
 //!
 //! 1. The first run of the request authenticates, authorizes and audits it. Then the engine reads
 //!    its configuration and returns a [`Preparation`] instead of a response.
-//! 2. The node awaits the preparation, usually without locks, and for at most [`TIMEOUT`].
-//! 3. The second run gets the result with [`Transaction::prepared`]. It depends on the records that
-//!    the preparation was based on. If one of them has changed, the request is prepared again,
-//!    on the leader and with locks on these records.
+//! 2. The node awaits the preparation, without a lock on any record, and for at most [`TIMEOUT`].
+//! 3. The second run gets the result with [`Transaction::prepared`]. The result is bound to its mount,
+//!    and to the records that it was based on. If one of them has changed, the request is prepared
+//!    again, on the leader. Work on a processor then locks these records for up to a second.
 //!
 //! [`Transaction::prepared`]: super::Transaction::prepared
 
-use std::{any::Any, future::Future, time::Duration};
+use std::{any::Any, collections::BTreeMap, future::Future, sync::Arc, time::Duration};
 
+use keystead_limits::{FairPermit, FairSemaphore, client_network};
 use keystead_storage::{RecordKey, Version};
+use parking_lot::Mutex;
 use tokio::time::timeout;
 
 use super::cpu_work::{self, CpuQueue};
-use crate::logical::ApiError;
+use crate::{
+    barrier::MountId,
+    logical::{ApiError, client_address},
+};
 
 /// Maximum duration of a preparation, shorter than the timeout of a forwarded request.
 const TIMEOUT: Duration = Duration::from_secs(45);
+
+/// Maximum number of unfinished preparations of one mount, and of one client address there.
+///
+/// Each keeps its request in memory, for as long as another server decides.
+const MAX_PER_MOUNT: usize = 1_024;
+const MAX_PER_ADDRESS: usize = 512;
+
+/// Counts the unfinished preparations of each mount.
+static UNFINISHED: Mutex<BTreeMap<[u8; 16], Arc<FairSemaphore>>> = Mutex::new(BTreeMap::new());
+
+tokio::task_local! {
+    static CLIENT: String;
+}
+
+/// Returns `address:port` of the client for which the calling preparation runs. Empty for a task.
+pub fn preparing_client() -> String {
+    CLIENT.try_with(String::clone).unwrap_or_default()
+}
 
 type Value = Box<dyn Any + Send + Sync>;
 type Work = std::pin::Pin<Box<dyn Future<Output = Result<Value, ApiError>> + Send>>;
@@ -30,7 +53,9 @@ pub struct Preparation {
     work: Work,
     /// The records that the work is based on.
     pub(super) reads: Vec<(RecordKey, Option<Version>)>,
+    pub(super) mount: MountId,
     is_exclusive: bool,
+    is_on_cpu: bool,
 }
 
 /// The result of slow work that was done before a transaction, and the records it is based on.
@@ -39,6 +64,8 @@ pub struct Prepared {
     pub(super) value: Value,
     /// The records on which it is based, with their versions.
     pub(super) reads: Vec<(RecordKey, Option<Version>)>,
+    /// The mount whose engine has requested the work.
+    pub(super) mount: MountId,
 }
 
 impl Preparation {
@@ -47,7 +74,13 @@ impl Preparation {
         work: impl Future<Output = Result<T, ApiError>> + Send + 'static,
     ) -> Self {
         let work = async { work.await.map(|value| Box::new(value) as Value) };
-        Self { work: Box::pin(work), reads: Vec::new(), is_exclusive: false }
+        Self {
+            work: Box::pin(work),
+            reads: Vec::new(),
+            mount: MountId::VAULT,
+            is_exclusive: false,
+            is_on_cpu: false,
+        }
     }
 
     /// Requests CPU-heavy `work` that is done on a separate thread before the transaction.
@@ -58,10 +91,10 @@ impl Preparation {
         work: impl FnOnce() -> Result<T, ApiError> + Send + 'static,
     ) -> Self {
         let client = client.to_owned();
-        Self::new(async move { cpu_work::run(queue, &client, work).await? })
+        Self::new(async move { cpu_work::run(queue, &client, work).await? }).only_on_cpu(true)
     }
 
-    /// Makes the leader lock the records that the work is based on, as if the work wrote them.
+    /// Makes the work wait for other such work that is based on the same records.
     ///
     /// For work that creates a record. Of many equal requests, only the first then does the work.
     pub fn exclusive(self) -> Self {
@@ -73,20 +106,44 @@ impl Preparation {
         self.is_exclusive
     }
 
+    /// Whether the work calls no other server.
+    pub fn is_on_cpu(&self) -> bool {
+        self.is_on_cpu
+    }
+
+    /// Declares that the work only waits for [`run_on_cpu`](super::run_on_cpu), if that is true.
+    pub fn only_on_cpu(self, is_on_cpu: bool) -> Self {
+        Self { is_on_cpu, ..self }
+    }
+
     /// Returns the keys of the records that the work is based on.
     pub fn records(&self) -> impl Iterator<Item = &RecordKey> {
         self.reads.iter().map(|(key, _)| key)
     }
 
-    /// Does the slow work and returns its result. Fails after 45 seconds.
+    /// Does the slow work for the client at `address:port`. Fails after 45 seconds.
     ///
     /// # Errors
-    /// The error of the work, or [`ApiError::Busy`] if it takes too long.
-    pub async fn run(self) -> Result<Prepared, ApiError> {
+    /// The error of the work. [`ApiError::Busy`] if it takes too long, or too much work is unfinished.
+    pub async fn run(self, client: &str) -> Result<Prepared, ApiError> {
+        let _unfinished = admit(self.mount, client)?;
         let late = |_| ApiError::Busy("the request needed too long to prepare; try again".to_owned());
-        let value = timeout(TIMEOUT, self.work).await.map_err(late)??;
-        Ok(Prepared { value, reads: self.reads })
+        let value = timeout(TIMEOUT, CLIENT.scope(client.to_owned(), self.work)).await.map_err(late)??;
+        Ok(Prepared { value, reads: self.reads, mount: self.mount })
     }
+}
+
+fn admit(mount: MountId, client: &str) -> Result<FairPermit, ApiError> {
+    let mut unfinished = UNFINISHED.lock();
+    unfinished.retain(|_, count| count.in_use() > 0);
+    let count =
+        unfinished.entry(mount.0).or_insert_with(|| FairSemaphore::new(MAX_PER_MOUNT, MAX_PER_ADDRESS));
+    count.try_acquire(client_address::ip(client).map(client_network), 1).map_err(|_| {
+        metrics::counter!("keystead_core_preparations_refused_total").increment(1);
+        ApiError::Busy(
+            "too many requests of this mount wait for slow work or another server; try again".to_owned(),
+        )
+    })
 }
 
 #[cfg(test)]
@@ -117,30 +174,31 @@ mod tests {
         put("config");
 
         let mut first = begin();
-        let suspended = first.prepare(|txn| {
-            txn.get(mount, &["config"], kind::ENGINE)?;
-            Ok(Preparation::new(async { Ok("answer") }))
-        });
+        first.get(mount, &["config"], kind::ENGINE).unwrap();
+        first.get(mount, &["other"], kind::ENGINE).unwrap();
+        first.unbind(mount, &["other"]).unwrap();
+        let suspended = first.prepare(mount, |_| Ok(Preparation::new(async { Ok("answer") })));
         assert!(matches!(suspended, ApiError::Busy(_)));
-        let prepared = Arc::new(first.take_preparation().unwrap().run().await.unwrap());
+        let prepared = Arc::new(first.take_preparation().unwrap().run("").await.unwrap());
 
         put("other");
         let mut second = begin();
         second.set_prepared(Some(Arc::clone(&prepared))).unwrap();
-        assert_eq!(second.prepared::<&str>(), Ok("answer"));
-        assert!(second.prepared::<u8>().is_err(), "it has another type");
+        assert_eq!(second.prepared::<&str>(mount), Some("answer"));
+        assert!(!second.is_prepared(MountId([6; 16])), "it is of another mount");
+        assert!(second.prepared::<u8>(mount).is_none(), "it has another type");
         assert_eq!(second.reads_are_current(), Ok(true));
         put("config");
         assert_eq!(second.reads_are_current(), Ok(false), "the transaction depends on the configuration");
 
         let mut third = begin();
         third.set_prepared(Some(prepared)).unwrap();
-        assert!(!third.is_prepared());
+        assert!(!third.is_prepared(mount));
     }
 
     #[tokio::test(start_paused = true)]
     async fn slow_work_is_given_up() {
         let endless = Preparation::new(std::future::pending::<Result<(), ApiError>>());
-        assert!(matches!(endless.run().await, Err(ApiError::Busy(_))));
+        assert!(matches!(endless.run("").await, Err(ApiError::Busy(_))));
     }
 }

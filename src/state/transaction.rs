@@ -8,7 +8,7 @@
 //! The versions also prove that all reads of a read-only request belong to one point in time.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::{Arc, LazyLock},
 };
 
@@ -146,6 +146,8 @@ pub struct Transaction {
     preparation: Option<Preparation>,
     /// The result of that work.
     prepared: Option<Arc<Prepared>>,
+    /// Records that were read, but on which no slow work is based.
+    unbound: BTreeSet<RecordKey>,
     /// Whether the request runs again after the commit.
     is_first_step: bool,
 }
@@ -184,6 +186,7 @@ impl Transaction {
             listings: Listings::All,
             preparation: None,
             prepared: None,
+            unbound: BTreeSet::new(),
             is_first_step: false,
         }
     }
@@ -204,22 +207,24 @@ impl Transaction {
         Ok(())
     }
 
-    /// Whether the slow work that [`prepare`](Self::prepare) requested is done.
-    pub fn is_prepared(&self) -> bool {
-        self.prepared.is_some()
+    /// Whether the slow work that `mount` has requested with [`prepare`](Self::prepare) is done.
+    pub fn is_prepared(&self, mount: MountId) -> bool {
+        self.prepared.as_ref().is_some_and(|prepared| prepared.mount == mount)
     }
 
-    /// Returns the result of the slow work that [`prepare`](Self::prepare) requested, of type `T`.
-    ///
-    /// # Errors
-    /// [`ApiError::Internal`] if there is no result of this type.
-    pub fn prepared<T: Clone + 'static>(&self) -> Result<T, ApiError> {
-        self.try_prepared().ok_or_else(|| ApiError::internal("preparing a request", &"it has no result"))
+    /// Returns the result of the slow work of `mount`, if there is one of type `T`.
+    pub fn prepared<T: Clone + 'static>(&self, mount: MountId) -> Option<T> {
+        self.prepared.as_ref().filter(|prepared| prepared.mount == mount)?.value.downcast_ref::<T>().cloned()
     }
 
-    /// Returns the result of the slow work, if there is one of type `T`.
-    pub fn try_prepared<T: Clone + 'static>(&self) -> Option<T> {
-        self.prepared.as_ref()?.value.downcast_ref::<T>().cloned()
+    /// Keeps slow work from depending on a record. The commit still depends on it.
+    pub fn unbind(&mut self, mount: MountId, path: &[&str]) -> Result<(), ApiError> {
+        self.record_key(mount, path).map(|key| _ = self.unbound.insert(key))
+    }
+
+    /// Like [`unbind`](Self::unbind), for all records that were read so far.
+    pub fn unbind_all(&mut self) {
+        self.unbound.extend(self.records.keys().cloned());
     }
 
     /// Requests slow work before the transaction. Returns the error with which this run must end.
@@ -227,17 +232,31 @@ impl Transaction {
     /// # Errors
     /// The error of `prepare`, else [`ApiError::Busy`].
     /// The caller awaits the work from [`take_preparation`](Self::take_preparation) and runs the
-    /// request again. The result depends on all records that `prepare` reads.
-    pub fn prepare(&mut self, prepare: impl FnOnce(&mut Self) -> Result<Preparation, ApiError>) -> ApiError {
+    /// request again. The result depends on all records that `prepare` reads, and on those of `mount`
+    /// that were read before.
+    pub fn prepare(
+        &mut self,
+        mount: MountId,
+        prepare: impl FnOnce(&mut Self) -> Result<Preparation, ApiError>,
+    ) -> ApiError {
         let before = std::mem::take(&mut self.records);
         let preparation = prepare(self);
-        let reads = std::mem::replace(&mut self.records, before);
+        let mut reads = std::mem::replace(&mut self.records, before);
         for (key, version) in &reads {
             self.records.entry(key.clone()).or_insert(*version);
         }
+        let root = FolderKey::root(mount.0);
+        let is_bound =
+            |key: &RecordKey| key.as_bytes().starts_with(root.as_bytes()) && !self.unbound.contains(key);
+        reads.extend(
+            self.records
+                .iter()
+                .filter(|(key, _)| is_bound(key))
+                .map(|(key, version)| (key.clone(), *version)),
+        );
         match preparation {
             Ok(mut preparation) => {
-                preparation.reads = reads.into_iter().collect();
+                (preparation.reads, preparation.mount) = (reads.into_iter().collect(), mount);
                 self.preparation = Some(preparation);
                 ApiError::Busy("the server cannot prepare this request now; try again".to_owned())
             }

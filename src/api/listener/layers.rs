@@ -213,7 +213,8 @@ async fn receive_body(mut request: Box<Translated>, next: impl Next<Translated>)
     {
         return Ok((request.http.refuse)(error));
     }
-    let _permit = request.body_permit.take();
+    let permit = request.body_permit.take().map(Arc::new);
+    request.vault.context.memory.clone_from(&permit);
     next.oneshot(request).await
 }
 

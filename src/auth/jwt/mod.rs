@@ -212,7 +212,11 @@ fn load_role(
     let role = if role::is_valid_name(&name) { view.cached(&["role", &name])? } else { None };
     match role {
         Some(role) => Ok((name, role)),
-        None => Err(Refusal::new("role", format!("role {name:?} could not be found")).report(request, &name)),
+        None => {
+            // A longer name could be a JWT in the wrong field.
+            let name = if name.len() <= 64 { name.as_str() } else { "..." };
+            Err(Refusal::new("role", format!("role {name:?} could not be found")).report(request, name))
+        }
     }
 }
 

@@ -91,7 +91,7 @@ pub(super) fn auth_url(
             .report(request, &name);
         return Ok(ResponseBody::data(json::object([("auth_url", "".into())])));
     }
-    let endpoint = call_provider(view, |client| async move {
+    let endpoint = call_provider(view, None, |client| async move {
         client.endpoint("authorization_endpoint", |all| &all.authorization_endpoint).map(str::to_owned)
     })?;
     let endpoint = endpoint.map_err(|refusal| refusal.report(request, &name))?;
@@ -128,7 +128,7 @@ fn begin_on_device(
     }
     let max_age = if role.max_age_s > 0 { role.max_age_s.to_string() } else { String::new() };
     let fields = form(&[("scope", &scope(role)), ("max_age", &max_age)]);
-    let answer = call_provider(view, |client| async move {
+    let answer = call_provider(view, Some(|_| false), |client| async move {
         let url =
             client.endpoint("device_authorization_endpoint", |all| &all.device_authorization_endpoint)?;
         client.post(url, &fields).await
@@ -215,7 +215,8 @@ fn finish(
     if outcome.is_some() {
         view.prepare(|_| Err(unknown(&name)))?;
     }
-    let answer = call_provider(view, |client| async move { client.redeem(&grant).await })?;
+    let answer =
+        call_provider(view, Some(Result::is_ok), |client| async move { client.redeem(&grant).await })?;
     let now_ms = view.now_ms();
     let accepted = answer.and_then(|mut user| {
         let checked = check_id_token(&user.claims, nonce, &provider, role, now_ms);
@@ -274,9 +275,15 @@ fn check_id_token(
     Err(Refusal::new(check, message))
 }
 
+/// A function that says whether the answer of the provider logs a user in.
+type IsLogin<T> = fn(&Result<T, Refusal>) -> bool;
+
 /// Does slow work with the provider before the transaction, and returns its result.
+///
+/// Work that sends our client secret has `is_login`, and uses the [budget](crate::framework::CallBudget).
 fn call_provider<T, F>(
     view: &mut MountView,
+    is_login: Option<IsLogin<T>>,
     work: impl FnOnce(Client) -> F + Send + 'static,
 ) -> Result<Result<T, Refusal>, ApiError>
 where
@@ -288,10 +295,14 @@ where
         Ok(Preparation::new(async move {
             let published =
                 provider.oidc().ok_or_else(|| ApiError::invalid(NOT_CONFIGURED))?.published().await;
-            Ok(match published {
-                Ok(published) => work(Client { provider, published }).await,
-                Err(refusal) => Err(refusal),
-            })
+            let call = match published {
+                Ok(published) => work(Client { provider: Arc::clone(&provider), published }),
+                Err(refusal) => return Ok(Err(refusal)),
+            };
+            match is_login {
+                Some(is_login) => provider.budget.spend(call, is_login).await,
+                None => Ok(call.await),
+            }
         }))
     })?;
     view.prepared()

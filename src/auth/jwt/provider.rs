@@ -18,7 +18,7 @@ use super::{
     signature::{Key, SignedToken},
 };
 use crate::{
-    framework::{HttpClient, HttpError},
+    framework::{CallBudget, HttpClient, HttpError},
     logical::{ApiError, json},
     state::Cacheable,
 };
@@ -33,6 +33,7 @@ const FETCH_BURST: u32 = 4;
 
 /// A configuration with its parsed and fetched keys. A change of the configuration drops them.
 pub(super) struct Provider {
+    pub budget: CallBudget,
     pub config: Config,
     static_keys: Vec<Key>,
     sources: Vec<Source>,
@@ -93,7 +94,7 @@ impl Cacheable for Provider {
         if !config.discovery_url.is_empty() {
             sources.push(Source::new(&config.discovery_url, &config.discovery_ca_pem, true));
         }
-        Ok(Self { config, static_keys, sources })
+        Ok(Self { budget: CallBudget::default(), config, static_keys, sources })
     }
 }
 

@@ -103,7 +103,7 @@ impl State {
 
     /// Returns how the login has ended, if it has.
     pub fn outcome(&self, view: &mut MountView) -> Result<Option<Outcome>, ApiError> {
-        view.get(&[USED, &self.id])
+        view.get_unbound(&[USED, &self.id])
     }
 
     /// Records that the login has ended.

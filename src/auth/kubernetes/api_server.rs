@@ -76,6 +76,9 @@ impl ApiServer {
                 json::wipe(&mut review.get_mut("spec").into_iter());
                 review["status"].take()
             }
+            (401, _) if self.reviewer_token().await.is_empty() => {
+                return Err(Failure::new("token_review", "the API server does not accept the token"));
+            }
             (401 | 403, answer) => {
                 let remedy = "the reviewer must be valid, and needs the cluster role system:auth-delegator";
                 return Err(Failure::new("token_reviewer", format!("{}; {remedy}", answer["message"])));
@@ -151,17 +154,9 @@ impl ApiServer {
 
     /// Posts `body`, or gets `path`. Without a reviewer's token, the client's own `jwt` authenticates.
     async fn call(&self, path: &str, body: Option<Bytes>, jwt: &str) -> Result<(u16, Value), Failure> {
-        let config = &self.config;
-        let local_token = match config.token_reviewer_jwt.is_empty() && !config.disable_local_ca_jwt {
-            true => tokio::fs::read_to_string(POD_TOKEN_FILE).await.ok().map(Zeroizing::new),
-            false => None,
-        };
-        let tokens =
-            [config.token_reviewer_jwt.expose(), local_token.as_ref().map_or("", |token| token.trim()), jwt];
-        let bearer = Zeroizing::new(format!(
-            "Bearer {}",
-            tokens.iter().find(|token| !token.is_empty()).unwrap_or(&"")
-        ));
+        let (config, reviewer) = (&self.config, self.reviewer_token().await);
+        let bearer =
+            Zeroizing::new(format!("Bearer {}", if reviewer.is_empty() { jwt } else { reviewer.trim() }));
         let headers = [(header::AUTHORIZATION, bearer.as_str()), (header::CONTENT_TYPE, "application/json")];
         let (method, url) = (if body.is_some() { "POST" } else { "GET" }, format!("{}/{path}", config.url()));
         let response = self.http().await?.send(method, &url, &headers, body).await;
@@ -169,6 +164,15 @@ impl ApiServer {
         let status = response.status.as_u16();
         let answer = json::parse(&response.body).ok().filter(Value::is_object);
         Ok((status, answer.ok_or_else(|| unexpected(status, path))?))
+    }
+
+    /// Returns the token of the reviewer. Empty if there is none.
+    async fn reviewer_token(&self) -> Zeroizing<String> {
+        let config = &self.config;
+        Zeroizing::new(match config.token_reviewer_jwt.is_empty() && !config.disable_local_ca_jwt {
+            true => tokio::fs::read_to_string(POD_TOKEN_FILE).await.unwrap_or_default(),
+            false => config.token_reviewer_jwt.expose().to_owned(),
+        })
     }
 
     /// Returns the client for the current CA.
@@ -205,6 +209,11 @@ impl Failure {
     /// Creates the failure of a check.
     pub fn new(check: &'static str, reason: impl Into<String>) -> Self {
         Self { check, reason: reason.into() }
+    }
+
+    /// Whether the API server has said nothing about the service account or its token.
+    pub fn is_inconclusive(&self) -> bool {
+        matches!(self.check, API_SERVER | "token_reviewer")
     }
 
     /// Returns the error for the client: 503 if it should retry, otherwise `refusal(check)`.

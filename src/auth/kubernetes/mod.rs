@@ -14,6 +14,7 @@ use std::{
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use bincode::{Decode, Encode};
+use keystead_limits::LogRateLimiter;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::Value;
@@ -122,13 +123,23 @@ impl AuthMethod for Kubernetes {
         };
         let jwt_name = login_jwt_name(&account, token.created_ms);
         let login_jwt = view.get::<LoginJwt>(&[LOGIN_JWTS, &jwt_name])?;
-        if login_jwt.is_some() {
-            view.schedule(view.now_ms() + request.limits.max_s * 1_000, &[LOGIN_JWTS, &jwt_name])?;
-        }
+        let has_login_jwt = login_jwt.is_some();
         view.prepare(|view| {
             let (server, log, role) = (config::api_server(view)?, LoginLog::new(request), role.clone());
             Ok(Preparation::new(async move {
-                let checked = check_renewal(&server, &role, &account, login_jwt).await;
+                let checked = check_renewal(&server, &role, &account, login_jwt).await.or_else(|failure| {
+                    if !failure.is_inconclusive() {
+                        return Err(failure);
+                    }
+                    // An outage of the control plane must not end the tokens of running pods.
+                    static LOG_LIMIT: LogRateLimiter = LogRateLimiter::new();
+                    metrics::counter!("keystead_kubernetes_unchecked_renewals_total").increment(1);
+                    if let Some(times) = LOG_LIMIT.check() {
+                        let Failure { check, reason } = failure;
+                        tracing::warn!(%account, check, ?reason, times, "a token is renewed without a check of its service account");
+                    }
+                    Ok(())
+                });
                 checked.map_err(|failure| {
                     log.failed(&role.name, failure.check, &failure.reason);
                     failure.into_error(|check| {
@@ -139,6 +150,9 @@ impl AuthMethod for Kubernetes {
                 })
             }))
         })?;
+        if has_login_jwt {
+            view.schedule(view.now_ms() + request.limits.max_s * 1_000, &[LOGIN_JWTS, &jwt_name])?;
+        }
         role.token.renewed_with_same_policies(token)
     }
 }
@@ -150,7 +164,7 @@ fn ask_api_server(
     view: &mut MountView,
 ) -> Result<Preparation, ApiError> {
     let log = LoginLog::new(request);
-    let role = login_role(&fields, view).inspect_err(|error| log.failed(&fields.role, "role", error))?;
+    let role = login_role(&fields, view).inspect_err(|error| log.failed("", "role", error))?;
     let server = config::api_server(view).inspect_err(|error| log.failed(&role.name, "config", error))?;
     let is_admitted_address = matches_cidrs(&role.token.bound_cidrs, &request.original.client_address);
     Ok(Preparation::new(async move {
@@ -181,7 +195,10 @@ async fn check_login(server: &Arc<ApiServer>, role: &Role, jwt: &str) -> Result<
     if let Some(issuer) = config.required_issuer().filter(|issuer| claims["iss"] != **issuer) {
         return Err(Failure::new("issuer", format!("the token has {}, not {issuer:?}", claims["iss"])));
     }
-    let account = server.review(jwt, &role.audiences(&claims)).await?;
+    let audiences = role.audiences(&claims);
+    // Parsed claims can take a hundred times the memory of their text, so they do not wait.
+    drop(claims);
+    let account = server.review(jwt, &audiences).await?;
     role.check(&account, server, jwt).await?;
     let mut metadata = BTreeMap::new();
     if config.use_annotations_as_alias_metadata {
@@ -200,17 +217,23 @@ async fn check_renewal(
     login_jwt: Option<LoginJwt>,
 ) -> Result<(), Failure> {
     let jwt = login_jwt.as_ref().map_or("", |jwt| jwt.0.expose());
-    let exists = match (server.exists(account, jwt).await?, unverified_claims(jwt)) {
+    // A refusal by the role needs no answer of the API server.
+    let admitted = match role.check(account, server, jwt).await {
+        Err(failure) if !failure.is_inconclusive() => return Err(failure),
+        admitted => admitted,
+    };
+    let audiences = unverified_claims(jwt).map(|claims| role.audiences(&claims));
+    let exists = match (server.exists(account, jwt).await?, audiences) {
         (Some(exists), _) => exists,
-        (None, Some(claims)) => server.review(jwt, &role.audiences(&claims)).await?.uid == account.uid,
+        (None, Some(audiences)) => server.review(jwt, &audiences).await?.uid == account.uid,
         (None, None) => {
-            return Err(Failure::new("service_account", "the reviewer may not get service accounts"));
+            return Err(Failure::new("token_reviewer", "the reviewer may not get service accounts"));
         }
     };
     if !exists {
         return Err(Failure::new("service_account", format!("{account} was deleted")));
     }
-    role.check(account, server, jwt).await
+    admitted
 }
 
 fn login(request: &EngineRequest<'_>, fields: LoginFields, view: &mut MountView) -> HandlerResult {

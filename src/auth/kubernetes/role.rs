@@ -18,6 +18,8 @@ use crate::{
 
 const ROLES: &str = "role";
 const MAX_NAME_BYTES: usize = 256;
+/// Maximum number of audiences of a token that a review asks for. One valid audience is enough.
+const MAX_AUDIENCES: usize = 64;
 const MAX_SELECTOR_BYTES: usize = 8_192;
 
 /// A role.
@@ -106,7 +108,8 @@ impl Role {
             _ if !self.audience.is_empty() => vec![self.audience.clone()],
             Value::String(audience) => vec![audience.clone()],
             other => {
-                other.as_array().into_iter().flatten().filter_map(Value::as_str).map(str::to_owned).collect()
+                let audiences = other.as_array().into_iter().flatten().filter_map(Value::as_str);
+                audiences.take(MAX_AUDIENCES).map(str::to_owned).collect()
             }
         }
     }
@@ -121,6 +124,8 @@ impl Role {
         let is_listed = |globs: &[String], name: &str| globs.iter().any(|glob| glob_matches(glob, name));
         let is_bound_namespace = match LabelSelector::parse(&self.namespace_selector) {
             _ if is_listed(&self.namespaces, &account.namespace) => true,
+            // The name is refused below, whatever the labels are.
+            Some(_) if !is_listed(&self.account_names, &account.name) => true,
             Some(selector) => selector.matches(&server.labels(&account.namespace, jwt).await?),
             None => false,
         };

@@ -72,6 +72,14 @@ impl Session<'_> {
         if self.config.has_account() {
             bind_account(self.config, self.connection).await?;
         } else if !self.searches_first() {
+            // Each further spelling would have its own count of failed logins.
+            if !names::is_plain(sent) {
+                return Ok(refused(
+                    None,
+                    "username",
+                    "the username is not in its plain Unicode spelling (NFKC)",
+                ));
+            }
             let name = match settings.upndomain.as_str() {
                 "" => self.direct_dn(sent),
                 domain => format!("{sent}@{domain}"),
@@ -90,7 +98,7 @@ impl Session<'_> {
             }
         };
         let Some((name, username)) = self.usernames(&entry, &places, sent) else {
-            return Ok(refused(None, "userfilter", "the entry has another spelling of the username"));
+            return Ok(refused(None, "userfilter", "the entry shows no username, or another spelling of it"));
         };
         // Users can often edit their own entries. The canonical username must find only this entry,
         // or a user could take the name of another user.
@@ -192,6 +200,8 @@ impl Session<'_> {
             // own count of failed logins, which would bypass the lockout.
             _ if !sent.is_ascii() => return None,
             (Some(first), None) if self.searches_first() => (first, first),
+            // The alias must not depend on which of its names the user has sent.
+            (None, _) if self.settings.username_as_alias && !self.has_direct_dn() => return None,
             _ => (sent, sent),
         };
         Some((name.to_owned(), username.to_owned()))

@@ -10,13 +10,17 @@ use std::{
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use rustls::ClientConfig;
-use tokio::{sync::Semaphore, time::timeout};
+use tokio::time::timeout;
 
 use super::{
     config::{self, Config},
     connection::{self, Connection, Server},
 };
-use crate::{framework::MountView, logical::ApiError, state::Cacheable};
+use crate::{
+    framework::MountView,
+    logical::ApiError,
+    state::{Cacheable, FairQueue, preparing_client},
+};
 
 /// Time limit of one [`Question`], for all servers together.
 const TOTAL_TIME: Duration = Duration::from_secs(30);
@@ -56,7 +60,7 @@ pub trait Question: Sync {
 pub struct Directory {
     pub config: Config,
     tls: OnceLock<Result<Arc<ClientConfig>, String>>,
-    connections: Semaphore,
+    connections: Arc<FairQueue>,
     /// The time of the last failure, by URL.
     failures: Mutex<HashMap<String, Instant>>,
     /// Held during a rotation, so that only one request at a time changes the password.
@@ -70,7 +74,7 @@ impl Cacheable for Directory {
         Ok(Self {
             config,
             tls: OnceLock::new(),
-            connections: Semaphore::new(MAX_CONNECTIONS),
+            connections: FairQueue::new(MAX_CONNECTIONS),
             failures: Mutex::default(),
             rotation: tokio::sync::Mutex::new(()),
         })
@@ -86,7 +90,7 @@ impl Directory {
     /// Asks the servers at `urls`, until one answers. Takes at most 40 seconds.
     pub async fn ask<Q: Question>(&self, urls: &str, question: &Q) -> Result<Q::Answer, Unavailable> {
         let mut servers = config::servers("url", urls).map_err(|error| Unavailable::new("url", error))?;
-        let Ok(Ok(_turn)) = timeout(QUEUE_TIMEOUT, self.connections.acquire()).await else {
+        let Ok(_turn) = self.connections.acquire_within(&preparing_client(), QUEUE_TIMEOUT).await else {
             return Err(Unavailable::new("url", "too many requests wait for the directory"));
         };
         let failures = self.failures.lock().clone();

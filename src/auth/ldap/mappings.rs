@@ -81,6 +81,11 @@ impl Grants {
     }
 }
 
+/// Whether a user has a mapping.
+pub fn has_user(name: &str, view: &mut MountView) -> Result<bool, ApiError> {
+    Ok(view.get::<Mapping>(&["users", name])?.is_some())
+}
+
 /// Returns the name under which a mapping is stored.
 ///
 /// It depends on `case_sensitive_names`, so it needs a view and cannot be a `canonical_name`.

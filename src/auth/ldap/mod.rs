@@ -147,8 +147,9 @@ impl AuthMethod for Ldap {
 
 fn login(request: &EngineRequest<'_>, fields: LoginFields, view: &mut MountView) -> HandlerResult {
     let (log, sent) = (LoginLog::new(request), request.param("username"));
+    // Until the directory or a record confirms the name, it could be a password in the wrong field.
     let refuse = |check, reason: &str| {
-        log.failed(sent, check, reason);
+        log.failed("", check, reason);
         ApiError::invalid(reason)
     };
     if sent.trim().is_empty() || sent.len() > MAX_NAME_BYTES || sent.contains(char::is_control) {
@@ -163,7 +164,7 @@ fn login(request: &EngineRequest<'_>, fields: LoginFields, view: &mut MountView)
     }
     let directory = Directory::load(view)?;
     if !matches_cidrs(&directory.config.token.bound_cidrs, &request.original.client_address) {
-        log.failed(sent, "token_bound_cidrs", "the client has another address");
+        log.failed("", "token_bound_cidrs", "the client has another address");
         return Err(ApiError::PermissionDenied);
     }
     // Guesses for a user who is locked out must not lock the account in the directory, too.
@@ -171,9 +172,13 @@ fn login(request: &EngineRequest<'_>, fields: LoginFields, view: &mut MountView)
     let user = match ask(sent, &fields.password, &log, view)? {
         Verdict::Accepted(user) => user,
         Verdict::Refused { name, check, reason } => {
-            log.failed(sent, check, reason);
-            // A wrong password always counts, so a flood of names does not switch the lockout off.
-            if check != "password" && lockout::stored_counts(view)? >= MAX_COUNTS_FOR_UNKNOWN {
+            let is_known = name.is_some()
+                || view.get::<StoredPassword>(&[PASSWORDS, sent])?.is_some()
+                || mappings::has_user(sent, view)?;
+            log.failed(if is_known { sent } else { "" }, check, reason);
+            // Known users are always counted, so a flood of names does not switch their lockout off.
+            let needs_room = !is_known && !failed_logins.is_stored();
+            if needs_room && lockout::stored_counts(view)? >= MAX_COUNTS_FOR_UNKNOWN {
                 return Err(invalid_credentials());
             }
             let first = fold(name.as_deref().unwrap_or(sent));
@@ -241,9 +246,13 @@ fn ask(
         ))
     })?;
     view.prepared::<Result<Verdict, Unavailable>>()?.map_err(|Unavailable { check, reason }| {
-        log.failed(name, check, reason);
+        log.failed("", check, reason);
+        let cause = match check {
+            "binddn" => "the directory has refused binddn or bindpass",
+            _ => "no server of the directory has answered the request",
+        };
         ApiError::Internal(format!(
-            "ldap operation failed: no server of the directory has answered the request ({check}); the log of the vault has the reason"
+            "ldap operation failed: {cause} ({check}); the log of the vault has the reason"
         ))
     })
 }

@@ -26,6 +26,16 @@ pub fn fold(name: &str) -> String {
         .to_lowercase()
 }
 
+/// Whether a directory leaves a [folded](fold) name as it is (RFC 4518, sections 2.2 and 2.3).
+pub fn is_plain(name: &str) -> bool {
+    let is_ignored = |c| {
+        matches!(c, '\u{ad}' | '\u{34f}' | '\u{6dd}' | '\u{70f}' | '\u{1806}' | '\u{180b}'..='\u{180e}' | '\u{200b}'..='\u{200f}'
+            | '\u{202a}'..='\u{202e}' | '\u{2060}'..='\u{206f}' | '\u{fe00}'..='\u{fe0f}' | '\u{feff}' | '\u{fff9}'..='\u{fffc}'
+            | '\u{1d173}'..='\u{1d17a}' | '\u{e0000}'..='\u{e007f}')
+    };
+    icu_normalizer::ComposingNormalizerBorrowed::new_nfkc().is_normalized(name) && !name.contains(is_ignored)
+}
+
 /// Replaces the variables of a template, such as `{{.Username}}`, with their escaped values.
 ///
 /// The result is in parentheses. Any other `{{...}}` is an error.

@@ -113,7 +113,7 @@ impl Core {
             if let Some(preparation) = txn.take_preparation() {
                 // Slow work must not keep the keys of a sealed node in memory.
                 drop((txn, unsealed, replica));
-                prepared = Some(Arc::new(preparation.run().await?));
+                prepared = Some(Arc::new(preparation.run("").await?));
                 continue;
             }
             result?;

@@ -9,6 +9,7 @@ use std::{
     time::Duration,
 };
 
+use keystead_limits::FairPermit;
 use parking_lot::Mutex;
 use tokio::sync::OwnedSemaphorePermit;
 
@@ -40,6 +41,8 @@ pub struct RequestContext {
     pub may_write: MayWrite,
     /// `None` if the request must not be answered without a quorum.
     pub data_age: Option<DataAge>,
+    /// The listener's permit for the memory of the request. The work holds it after a client has left.
+    pub memory: Option<Arc<FairPermit>>,
 }
 
 /// The age of the state from which a request was answered without a quorum. Copies share the value.

@@ -98,7 +98,8 @@ impl Core {
                         let wait = if isolated { WAIT_WITHOUT_QUORUM } else { self.settings.unknown_wait };
                         deadline = Instant::now() + wait;
                         request = Arc::new(as_retry(&request)?);
-                        context = Arc::default();
+                        context =
+                            Arc::new(RequestContext { memory: context.memory.clone(), ..Default::default() });
                     }
                 }
             }

@@ -4,7 +4,7 @@
 //! records, its transaction is proposed at once. Otherwise it waits for the locks and runs again.
 //! So no endpoint has to know which requests it could conflict with.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use keystead_raft::{Consensus, ProposeError, ProposeOutcome};
 
@@ -20,6 +20,11 @@ use crate::{
     state::{ListingPermit, Transaction, blocking_if, open_response},
     token::Unsealed,
 };
+
+/// Maximum number of times that the slow work of one request is done.
+const MAX_PREPARATIONS: usize = 256;
+/// Maximum time for which repeated work on a processor keeps its records from changing.
+const MAX_PROTECTION: Duration = Duration::from_secs(1);
 
 impl Core {
     /// Runs a request if this node is the leader.
@@ -113,9 +118,9 @@ async fn run_transaction(
     replica: &dyn Consensus,
 ) -> Result<LeaderOutcome, ApiError> {
     let UncheckedCall { core, request, context, .. } = *call;
-    let mut ticket = core.record_locks.ticket();
+    let (mut ticket, mut turn) = (core.record_locks.ticket(), core.preparation_locks.ticket());
     let (mut permit, mut prepared) = (None, None);
-    let mut conflicts = 0;
+    let (mut conflicts, mut preparations) = (0, 0);
     while conflicts <= MAX_RERUNS {
         // The barrier key may have been rotated while the request waited.
         let Some(unsealed) = core.node.unsealed() else { return Ok(LeaderOutcome::NotLeader) };
@@ -138,14 +143,38 @@ async fn run_transaction(
             drop(txn);
             // An audit device has recorded the request before any work is done for it.
             context.audit.wait_written().await?;
-            // The first preparation holds no locks, unless it is exclusive. If a write has made its
-            // result obsolete, the next one locks the records that it is based on.
-            let is_exclusive = preparation.is_exclusive();
-            let based_on = preparation.records().filter(|_| is_exclusive || prepared.is_some());
-            let created = preparation.records().filter(|_| is_exclusive);
-            match ticket.lock_or_enqueue(&core.record_locks.lock_set(based_on, [], created)) {
-                true => prepared = Some(Arc::new(preparation.run().await?)),
-                false => ticket.wait().await,
+            if preparations == MAX_PREPARATIONS {
+                return Err(ApiError::Busy(
+                    "the records of this request keep changing; try again".to_owned(),
+                ));
+            }
+            // Work that a write has made obsolete gets a moment without writes, unless it calls
+            // another server.
+            let is_protected = prepared.is_some() && preparation.is_on_cpu();
+            let exclusive = is_protected || preparation.is_exclusive();
+            let (turn_locks, record_locks) = {
+                let based_on = |applies: bool| preparation.records().filter(move |_| applies);
+                (
+                    core.preparation_locks.lock_set(based_on(exclusive), [], based_on(exclusive)),
+                    core.record_locks.lock_set(based_on(is_protected), [], []),
+                )
+            };
+            if !turn.lock_or_enqueue(&turn_locks) {
+                ticket.release();
+                turn.wait().await;
+            } else if !ticket.lock_or_enqueue(&record_locks) {
+                ticket.wait().await;
+            } else {
+                preparations += 1;
+                let mut work = std::pin::pin!(preparation.run(&request.client_address));
+                let early = tokio::time::timeout(MAX_PROTECTION, work.as_mut()).await;
+                prepared = Some(Arc::new(match early {
+                    Ok(result) => result?,
+                    Err(_) => {
+                        ticket.release();
+                        work.await?
+                    }
+                }));
             }
             continue;
         }

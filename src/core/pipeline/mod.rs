@@ -363,7 +363,7 @@ impl Core {
                 txn.discard_writes();
             }
             let preparation = txn.take_preparation();
-            // If a write has made slow work obsolete, the leader repeats the work with locks.
+            // If a write has made slow work obsolete, the leader repeats the work.
             if txn.write_count() > 0 || (preparation.is_some() && prepared.is_some()) {
                 metrics::counter!("keystead_core_reads_rerun_on_leader_total").increment(1);
                 context.may_write.set(true);
@@ -374,7 +374,7 @@ impl Core {
                 drop((txn, unsealed, replica, result));
                 // An audit device has recorded the request before any work is done for it.
                 context.audit.wait_written().await?;
-                prepared = Some(Arc::new(preparation.run().await?));
+                prepared = Some(Arc::new(preparation.run(&request.client_address).await?));
                 deadline = tokio::time::Instant::now() + self.settings.election_wait;
                 continue;
             }

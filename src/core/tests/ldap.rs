@@ -54,10 +54,13 @@ async fn unknown_ldap_names_get_at_most_10_000_failure_counts() {
         });
     }
     // With `discoverdn`, the search finds no user. Without it, the bind fails as for a wrong password.
-    for (name, discoverdn, counts) in [("ana", true, 10_000), ("ben", true, 10_000), ("cy", false, 10_001)] {
+    for (name, discoverdn, counts) in
+        [("ana", true, 10_000), ("ben", true, 10_000), ("cy", false, 10_000), ("known", false, 10_001)]
+    {
         let url = directory(if discoverdn { &[(SEARCH, 0)] } else { &[(BIND, INVALID_CREDENTIALS)] }).await;
         let config = json!({ "url": url, "userdn": "dc=a", "discoverdn": discoverdn });
         node.write("auth/ldap/config", &config.to_string()).await.unwrap();
+        node.write("auth/ldap/users/known", "{}").await.unwrap();
         let refused = node.write(&format!("auth/ldap/login/{name}"), r#"{"password":"p"}"#).await;
         assert_eq!(refused, Err(ApiError::invalid("invalid credentials")), "{name}");
         assert_eq!(in_view(&node, MOUNT, |view| stored_counts(view)).0, Ok(counts), "{name}");
@@ -82,5 +85,18 @@ async fn ldap_rotation_succeeds_if_another_request_set_the_password() {
         node.write("auth/ldap/config", &config.to_string()).await.unwrap();
         let rotated = node.write("auth/ldap/config/rotate-root", "{}").await;
         assert_eq!(rotated.is_ok(), succeeds, "{responses:?}: {rotated:?}");
+    }
+}
+
+#[tokio::test]
+async fn other_unicode_spellings_never_reach_a_bind() {
+    let node = leader();
+    node.write("sys/auth/ldap", r#"{"type":"ldap"}"#).await.unwrap();
+    // This directory closes each connection, so a bind would give another error.
+    let config = json!({ "url": directory(&[]).await, "userdn": "dc=a" });
+    node.write("auth/ldap/config", &config.to_string()).await.unwrap();
+    for (name, is_refused) in [("\u{1d41a}dmin", true), ("ad\u{ad}min", true), ("m\u{fc}ller", false)] {
+        let result = node.write(&format!("auth/ldap/login/{name}"), r#"{"password":"p"}"#).await;
+        assert_eq!(result == Err(ApiError::invalid("invalid credentials")), is_refused, "{name}");
     }
 }

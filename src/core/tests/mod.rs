@@ -7,6 +7,7 @@ mod fuzz;
 mod kv;
 mod ldap;
 pub mod mount_view;
+mod other_servers;
 mod page;
 mod restriction;
 mod rights;

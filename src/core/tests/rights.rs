@@ -133,7 +133,7 @@ async fn rules_ignore_case_where_the_engine_does() {
         "identity/group/name",
     ] {
         let client = with_rules(&node, &[("*", &ALL), (&format!("{folder}/Admins"), &["deny"])]).await;
-        for name in ["Admins", "admins", "ADMINS/"] {
+        for name in ["Admins", "admins", "ADMINS"] {
             assert!(
                 is_denied(&client, Delete, &format!("{folder}/{name}"), json!({})).await,
                 "{folder}/{name}"

@@ -2,19 +2,20 @@
 //!
 //! An operation has two steps. The first reads the versions that it needs, in the transaction, and
 //! returns a [`Job`]. The job only computes. Short jobs run at once. Long ones run on another
-//! thread, and their results count only if the key has not changed meanwhile.
+//! thread, and their results count only if the key has not changed meanwhile. A long batch runs in
+//! slices, and other clients get their turn between them.
 
 use std::sync::Arc;
 
 use keystead_keys::{Key, KeyType, SLOW_STACK_BYTES, STACK_BYTES};
 use serde_json::{Map, Value};
 
-use super::{hsm, slow_work, store};
+use super::{hsm, store};
 use crate::{
     framework::{EngineRequest, MountView},
     logical::{ApiError, HandlerResult, Logical, ResponseBody, json},
     secret::wiping_stack,
-    state::{CpuQueue, blocking_if},
+    state::{CpuQueue, Preparation, blocking_if, preparing_client, run_on_cpu},
 };
 
 /// Maximum number of items in a batch.
@@ -24,11 +25,17 @@ const MAX_COST_US: usize = 10_000_000;
 /// Maximum estimated duration in microseconds of work that runs on the thread of its request.
 const MAX_INLINE_COST_US: usize = 500;
 
+/// Estimated duration of a slice in microseconds.
+const SLICE_US: usize = 20_000;
+
 /// A JSON object: the fields of one item, or its result.
 pub type Item = Map<String, Value>;
 
 /// The computation for one item.
 pub type Job = Box<dyn FnOnce() -> Result<Output, ApiError> + Send>;
+
+/// The job of each item, or the reason why it has none.
+type Jobs = Vec<Result<Job, ApiError>>;
 
 /// A function that reads the key versions for one item, and returns the job of that item.
 type JobBuilder<'a> = dyn Fn(&Arc<Key>, &Item, &mut MountView) -> Result<Job, ApiError> + 'a;
@@ -116,18 +123,30 @@ impl KeyOperation {
     ) -> HandlerResult {
         let name = request.param("name");
         let key = store::require(name, self.missing_key, view)?;
-        if self.cost_us(&key, items)? <= MAX_INLINE_COST_US {
+        let cost_us = self.cost_us(&key, items)?;
+        if cost_us <= MAX_INLINE_COST_US {
             return self.run_inline(&key, items, view, job);
         }
         view.prepare(|view| {
-            // Read again, so that the result depends on this record.
-            let key = store::require(name, self.missing_key, view)?;
-            let in_hsm = self.hsm(&key);
-            let work = self.work(&key, items, view, &job)?;
-            match in_hsm {
-                Some(name) => hsm::work(name, view, move |_| work()),
-                None => Ok(slow_work(CpuQueue::KeyOperations, &request.original.client_address, work)),
-            }
+            let hsm = self.hsm(&key).map(|name| hsm::find(name, view)).transpose()?;
+            let (references, mut jobs) = self.jobs(&key, items, view, &job)?;
+            let (is_batch, slice_len) = (items.is_batch, (jobs.len() * SLICE_US).div_ceil(cost_us));
+            let is_on_cpu = hsm.is_none();
+            Ok(Preparation::new(async move {
+                let mut outputs = Vec::new();
+                while !jobs.is_empty() && !outputs.last().is_some_and(ends_batch) {
+                    let slice: Vec<_> = jobs.drain(..slice_len.min(jobs.len())).collect();
+                    outputs.extend(match &hsm {
+                        Some(hsm) => hsm.run(|| run_jobs(slice)).await?,
+                        None => {
+                            let work = || wiping_stack::<SLOW_STACK_BYTES, _>(|| run_jobs(slice));
+                            run_on_cpu(CpuQueue::KeyOperations, &preparing_client(), work).await?
+                        }
+                    });
+                }
+                self.respond(references, outputs, is_batch)
+            })
+            .only_on_cpu(is_on_cpu))
         })?;
         view.prepared()
     }
@@ -144,35 +163,35 @@ impl KeyOperation {
         job: impl Fn(&Arc<Key>, &Item, &mut MountView) -> Result<Job, ApiError>,
     ) -> HandlerResult {
         let is_long = self.cost_us(key, items)? > MAX_INLINE_COST_US;
-        let work = self.work(key, items, view, &job)?;
+        let (references, jobs) = self.jobs(key, items, view, &job)?;
+        let work = || self.respond(references, run_jobs(jobs), items.is_batch);
         blocking_if(is_long, || match key.key_type.is_asymmetric() {
             true => wiping_stack::<SLOW_STACK_BYTES, _>(work),
             false => wiping_stack::<STACK_BYTES, _>(work),
         })
     }
 
-    /// Returns a function that runs the jobs of all items, and builds the response.
-    fn work(
-        self,
+    /// Returns the references and the jobs of all items.
+    fn jobs(
+        &self,
         key: &Arc<Key>,
         items: &Items<'_>,
         view: &mut MountView,
         job: &JobBuilder<'_>,
-    ) -> Result<impl FnOnce() -> HandlerResult + Send + use<>, ApiError> {
+    ) -> Result<(Vec<String>, Jobs), ApiError> {
         key.check_enabled().inspect_err(|_| self.count("error", items.fields.len()))?;
-        let is_batch = items.is_batch;
-        let jobs: Vec<_> = items
-            .fields
-            .iter()
-            .map(|item| (text(item, "reference").to_owned(), job(key, item, view)))
-            .collect();
-        Ok(move || self.respond(jobs, is_batch))
+        Ok(items.fields.iter().map(|item| (text(item, "reference").to_owned(), job(key, item, view))).unzip())
     }
 
-    fn respond(&self, jobs: Vec<(String, Result<Job, ApiError>)>, is_batch: bool) -> HandlerResult {
+    fn respond(
+        &self,
+        references: Vec<String>,
+        outputs: Vec<Result<Output, ApiError>>,
+        is_batch: bool,
+    ) -> HandlerResult {
         let (mut response, mut results, mut failures) = (Logical::default(), Vec::new(), 0);
-        for (reference, job) in jobs {
-            let mut data = match job.and_then(|job| job()) {
+        for (reference, output) in references.into_iter().zip(outputs) {
+            let mut data = match output {
                 Ok(Output { data, warning }) => {
                     if let Some(warning) =
                         warning.filter(|new| !response.warnings.iter().any(|old| old == new))
@@ -241,6 +260,22 @@ impl KeyOperation {
         let texts = items.fields.iter().flat_map(|item| item.values()).filter_map(Value::as_str);
         Ok(items.fields.len() * item_us + texts.map(str::len).sum::<usize>() / 500)
     }
+}
+
+/// Runs jobs, until one ends the batch.
+fn run_jobs(jobs: Jobs) -> Vec<Result<Output, ApiError>> {
+    let mut outputs = Vec::with_capacity(jobs.len());
+    for job in jobs {
+        outputs.push(job.and_then(|job| job()));
+        if outputs.last().is_some_and(ends_batch) {
+            break;
+        }
+    }
+    outputs
+}
+
+fn ends_batch(output: &Result<Output, ApiError>) -> bool {
+    output.as_ref().is_err_and(|error| !is_fault_of_item(error))
 }
 
 /// Whether an error concerns one item. Any other error ends the whole batch.

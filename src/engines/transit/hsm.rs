@@ -24,6 +24,11 @@ pub const DESTROY: &str = "destroy-in-hsm";
 #[derive(Clone)]
 struct Generated(StoredVersion);
 
+/// Returns the HSM with this name, or [`KeyErrorCode::Unavailable`] if this node does not have it.
+pub fn find(name: &str, view: &MountView) -> Result<Arc<KeyHsm>, ApiError> {
+    view.hsm(name).ok_or_else(|| ApiError::Key(KeyErrorCode::Unavailable, not_configured(name)))
+}
+
 /// Returns a preparation that runs `work` in the queue of the HSM with this name.
 ///
 /// # Errors
@@ -33,7 +38,7 @@ pub fn work<T: Send + Sync + 'static>(
     view: &MountView,
     work: impl FnOnce(&KeyHsm) -> Result<T, ApiError> + Send + 'static,
 ) -> Result<Preparation, ApiError> {
-    let hsm = view.hsm(name).ok_or_else(|| ApiError::Key(KeyErrorCode::Unavailable, not_configured(name)))?;
+    let hsm = find(name, view)?;
     let used = Arc::clone(&hsm);
     Ok(Preparation::new(async move { hsm.run(move || work(&used)).await? }))
 }
@@ -46,6 +51,7 @@ pub fn generate(name: &str, key: &Key, view: &mut MountView) -> Result<StoredVer
     }
     let (key_type, now_ms) = (key.key_type, view.now_ms());
     // The work depends on no record. So it is never repeated, which would leave a key in the HSM.
+    view.unbind_all();
     view.prepare(|view| {
         work(name, view, move |hsm| Ok(Generated(StoredVersion::generate_in(hsm, key_type, now_ms)?)))
     })?;

@@ -86,7 +86,9 @@ async fn aliases_and_ids_do_not_bypass_a_deny() {
             assert!(response.status >= 400, "{spelling}: {}", response.text());
         }
         // A client cannot draw the requests of others to its own key.
-        for taken in ["payroll", "app-alias", &id] {
+        let named = client.send("POST", "keys/own/metadata", json!({ "aliases": ["payroll"] })).await;
+        assert_eq!(named.status, 403);
+        for taken in ["app-alias", &id] {
             client.assert_refused("keys/own/metadata", json!({ "aliases": [taken] }), "").await;
         }
         for taken in ["app-alias", &id] {

@@ -168,10 +168,9 @@ async fn a_code_works_once_on_any_node_and_is_never_recorded() {
     }
     token_of(&login_with(standby, "ana", &format!("phone:passcode={}", app.code(1))).await);
 
-    // Both steps can be wrapped.
+    // Only the second step is wrapped, so a password alone stores no wrapping token.
     let wrap = [("x-vault-wrap-ttl", "60")];
-    let wrapped = public(standby, LOGIN, json!({ "role_id": "ben" }), &wrap).await.json();
-    let first = post(standby, "sys/wrapping/unwrap", json!({ "token": wrapped["wrap_info"]["token"] })).await;
+    let first = public(standby, LOGIN, json!({ "role_id": "ben" }), &wrap).await.json();
     let id = text(&first["auth"]["mfa_requirement"]["mfa_request_id"]);
     let body = json!({ "mfa_request_id": id, "mfa_payload": { "phone": [other.code(0)] } });
     let wrapped = public(standby, "sys/mfa/validate", body, &wrap).await.json();
@@ -327,6 +326,10 @@ async fn users_enrol_only_if_it_is_allowed_and_they_have_no_secret() {
     assert_refused(&enrol(&thief, &open).await, 403, "cannot enrol");
 
     generate(&root, &phone, &ben).await;
+    assert_refused(&enrol(&begin(&root, "ben").await, &open).await, 403, "cannot enrol");
+
+    // The secret also counts for an enforcement that does not name its method.
+    enforce(&root, "all", json!({ "mfa_method_ids": [open] })).await;
     assert_refused(&enrol(&begin(&root, "ben").await, &open).await, 403, "cannot enrol");
 
     // The command line stores no token without a code.

@@ -371,3 +371,44 @@ async fn access_key_gets_no_more_rights_than_a_child_token() {
         assert_eq!(client.send("GET", &target, Bytes::new(), &headers).await.unwrap().status, status);
     }
 }
+
+#[tokio::test]
+async fn access_key_keeps_the_entity_of_its_creator() {
+    let setup = Setup::start(one_node()).await;
+    let cluster = &setup.cluster;
+    let rules = r#"path "sys/access-keys" { capabilities = ["update"] }
+                   path "transit/keys/*" { capabilities = ["update"] }"#;
+    write(cluster, "sys/policies/acl/maker", json!({ "policy": rules })).await;
+    let rules = r#"path "transit/keys/s1" { capabilities = ["deny"] }"#;
+    write(cluster, "sys/policies/acl/not-s1", json!({ "policy": rules })).await;
+    write(cluster, "sys/auth/userpass", json!({ "type": "userpass" })).await;
+    write(cluster, "auth/userpass/users/ana", json!({ "password": "p", "token_policies": "maker" })).await;
+    let anyone = cluster.at(0).client();
+    let login = anyone
+        .call("POST", "auth/userpass/login/ana", Some(&json!({ "password": "p" })))
+        .await
+        .unwrap()
+        .json();
+    let text = |value: &Value| value.as_str().unwrap().to_owned();
+    let (ana, entity) =
+        (anyone.with_token(text(&login["auth"]["client_token"])), text(&login["auth"]["entity_id"]));
+    let made =
+        ana.call("POST", "sys/access-keys", Some(&json!({ "policies": "maker" }))).await.unwrap().data();
+    let key = AwsCredential {
+        key_id: text(&made["access_key"]),
+        secret_key: text(&made["secret_key"]),
+        token: None,
+    };
+    for (change, name, status) in [
+        (json!({ "policies": "not-s1" }), "s1", 403),
+        (json!({}), "s2", 200),
+        (json!({ "disabled": true }), "s3", 403),
+    ] {
+        write(cluster, &format!("identity/entity/id/{entity}"), change).await;
+        assert_eq!(
+            setup.call(&key, 0, "POST", &format!("key/create?keyName={name}")).await.status,
+            status,
+            "{name}"
+        );
+    }
+}

@@ -151,7 +151,10 @@ fn may_wrap(call: &UncheckedCall<'_>, audited: &Audited, txn: &mut Transaction) 
     // it could store any number of responses.
     let Some(token) = &request.token else { return Ok(false) };
     let record = core.lookup_token(token, unsealed, txn)?;
-    Ok(record.is_some_and(|record| record.uses_left == 0 && record.admits(&request.client_address)))
+    match record.filter(|record| record.uses_left == 0 && record.admits(&request.client_address)) {
+        Some(record) => Ok(!core.policies.acl(&record, unsealed, txn)?.is_entity_refused),
+        None => Ok(false),
+    }
 }
 
 /// Stores a response in the vault and returns the wrapping token that unwraps it.
@@ -170,6 +173,10 @@ pub(in crate::core) fn wrap(
 ) -> HandlerResult {
     let UncheckedCall { core, request, unsealed, .. } = *call;
     let accessor = match &answer {
+        // The login waits for its MFA code. It has no token yet, and must not store one.
+        ResponseBody::Logical(Logical { auth: Some(auth), .. }) if auth.mfa_requirement.is_some() => {
+            return Ok(answer);
+        }
         ResponseBody::Logical(Logical { auth: Some(auth), .. }) => auth.accessor.clone(),
         // With the accessor of a secret id, its creator can still revoke it. Below other paths the
         // field may be secret.

@@ -99,6 +99,9 @@ async fn each_way_to_find_a_user_has_one_entity_for_all_spellings() {
     configure(node, slapd.config()).await;
     configure(node, json!({ "userfilter": "(|(uid={{ .Username }})(mail={{.Username}}))" })).await;
     assert_eq!(login(node, "ana@example.org", "pw-ana").await["entity_id"], entity);
+    // The directory returns this attribute as `uid`, so the entry shows no name for the alias.
+    configure(node, json!({ "userfilter": "(userid={{.Username}})", "username_as_alias": true })).await;
+    assert_refused(node, "ana", "pw-ana").await;
     configure(node, json!({ "userfilter": "", "upndomain": "corp.example" })).await;
     let bob = login(node, "bob", "pw-bob").await;
     assert_refused(node, "ana", "pw-ana").await;

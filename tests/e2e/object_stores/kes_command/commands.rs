@@ -124,6 +124,20 @@ async fn failed_new_identity_changes_no_file() {
 }
 
 #[tokio::test]
+async fn policy_import_names_other_keys_that_a_pattern_reaches() {
+    let fixture = Fixture::start().await;
+    let operator = fixture.cluster.cli(0);
+    succeeds(&fixture.kes(fixture.listener), "key create minio").await;
+    succeeds(&operator, "write -f transit/keys/autounseal").await;
+    let line = format!(
+        "kes policy import {}",
+        fixture.write("a.yaml", "policy: { app: { allow: [/v1/key/decrypt/*] } }")
+    );
+    fails(&operator, &line, "autounseal.").await;
+    succeeds(&operator, &format!("{line} --allow-other-keys")).await;
+}
+
+#[tokio::test]
 async fn policy_import_drops_no_restriction() {
     let fixture = Fixture::start().await;
     let app = ApiKey::generate();
