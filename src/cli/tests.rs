@@ -681,7 +681,7 @@ fn version_is_one_line() {
     }
     assert!(
         commands::version::line(Program::from_arg0(Some(&"/usr/bin/vault".to_owned())))
-            .starts_with("Vault v1.16.3 (")
+            .starts_with("Vault v2.0.1 (")
     );
 }
 

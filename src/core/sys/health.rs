@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use crate::{
     core::{
-        API_VERSION, Core,
+        API_VERSION, Core, VERSION,
         node::{HealthFacts, Warning},
         pipeline::{Access, NodeCall, Route, local, route},
     },
@@ -101,6 +101,7 @@ async fn health(call: NodeCall<'_>, query: HealthFields) -> HandlerResult {
         replication_dr_mode: &'a str,
         server_time_utc: u64,
         version: &'a str,
+        keystead_version: &'a str,
         enterprise: bool,
         #[serde(skip_serializing_if = "Option::is_none")]
         cluster_name: Option<&'a str>,
@@ -156,6 +157,7 @@ async fn health(call: NodeCall<'_>, query: HealthFields) -> HandlerResult {
         replication_dr_mode: mode,
         server_time_utc: facts.server_time_s,
         version: API_VERSION,
+        keystead_version: VERSION,
         enterprise: false,
         cluster_name: facts.cluster_name.as_deref(),
         cluster_id: facts.cluster_id.as_deref(),

@@ -27,11 +27,12 @@ use crate::{
     secret::SecretString,
 };
 
-/// The version that `sys/health` reports: that of Vault, with ours as build metadata.
+/// The version that `sys/health` reports: that of the Vault whose API this is.
 ///
-/// Clients such as Terraform's provider derive the supported features from it.
-pub const API_VERSION: &str = concat!("1.16.3+keystead.", env!("CARGO_PKG_VERSION"));
-/// The version of Keystead.
+/// Clients such as Terraform's provider derive the supported features from it. The suffix has no
+/// dots, because simple parsers split at them.
+pub const API_VERSION: &str = "2.0.1+keystead";
+/// The version of Keystead, which the API reports as `keystead_version`.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// The date of the build, as an RFC 3339 time. Releases set `KEYSTEAD_BUILD_DATE`.
 pub const BUILD_DATE: &str = match option_env!("KEYSTEAD_BUILD_DATE") {
@@ -218,6 +219,7 @@ fn seal_status_body(call: NodeCall<'_>, status: &SealStatus) -> ResponseBody {
         progress: u32,
         nonce: &'a str,
         version: &'a str,
+        keystead_version: &'a str,
         build_date: &'a str,
         migration: bool,
         #[serde(skip_serializing_if = "Option::is_none")]
@@ -248,6 +250,7 @@ fn seal_status_body(call: NodeCall<'_>, status: &SealStatus) -> ResponseBody {
         progress: status.progress,
         nonce: &status.nonce,
         version: API_VERSION,
+        keystead_version: VERSION,
         build_date: BUILD_DATE,
         migration: status.migration,
         cluster_name: status.cluster_name.as_deref(),

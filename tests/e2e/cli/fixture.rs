@@ -120,7 +120,6 @@ impl Fixture {
             (self.directory.path().display().to_string(), "<dir>"),
             (self.address.to_string(), "<server>"),
             (SocketAddr::new(self.address.ip(), self.address.port() + 1).to_string(), "<cluster>"),
-            // The API version contains the package version, so it has to be replaced first.
             (keystead::core::API_VERSION.to_owned(), "<version>"),
             (env!("CARGO_PKG_VERSION").to_owned(), "<version>"),
         ];
