@@ -166,7 +166,8 @@ impl TokenParams {
         }
     }
 
-    fn is_used(&self, name: &str) -> bool {
+    /// Whether the client has ever sent the field `name`.
+    pub fn is_used(&self, name: &str) -> bool {
         self.used_names.iter().any(|used| used == name)
     }
 
@@ -197,6 +198,7 @@ impl TokenParams {
             }
             data.insert(name.to_owned(), value);
         }
+        data.entry("alias_metadata").or_insert_with(|| Map::new().into());
     }
 
     /// Returns the parameters for the new token of a login. `role` is the name of the role or user.

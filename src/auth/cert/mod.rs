@@ -4,6 +4,7 @@
 //! certificates that it contains, and certificates with a chain to a CA that it contains. The
 //! client can send intermediate certificates.
 
+mod no_effect;
 mod role;
 
 #[cfg(test)]
@@ -90,6 +91,10 @@ struct ConfigFields {
     enable_identity_alias_metadata: bool,
     /// Not supported. It must be false.
     enable_metadata_on_failures: bool,
+    /// Has no effect without OCSP.
+    ocsp_cache_size: Option<i64>,
+    /// Has no effect.
+    role_cache_size: Option<i64>,
 }
 
 impl Engine for Cert {
@@ -164,13 +169,15 @@ impl Config {
 
 fn read_config(_request: &EngineRequest<'_>, _: NoFields, view: &mut MountView) -> HandlerResult {
     let config = Config::load(view)?;
-    Ok(ResponseBody::data(json::object([
+    let mut data = json::object([
         ("disable_binding", config.disable_binding.into()),
         ("enable_identity_alias_metadata", false.into()),
         ("enable_metadata_on_failures", false.into()),
         ("ocsp_cache_size", 0.into()),
         ("role_cache_size", 0.into()),
-    ])))
+    ]);
+    data.extend(no_effect::load("config", view)?);
+    Ok(ResponseBody::data(data))
 }
 
 fn write_config(_request: &EngineRequest<'_>, fields: ConfigFields, view: &mut MountView) -> HandlerResult {
@@ -184,6 +191,9 @@ fn write_config(_request: &EngineRequest<'_>, fields: ConfigFields, view: &mut M
         }
     }
     config.disable_binding = fields.disable_binding.unwrap_or(config.disable_binding);
+    let sizes =
+        serde_json::json!({ "ocsp_cache_size": fields.ocsp_cache_size, "role_cache_size": fields.role_cache_size });
+    no_effect::change("config", sizes, view)?;
     view.put(&["config"], &config)?;
     Ok(ResponseBody::NoContent)
 }

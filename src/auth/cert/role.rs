@@ -11,6 +11,7 @@ use x509_parser::{
     prelude::{ASN1Time, FromDer, X509Certificate},
 };
 
+use super::no_effect;
 use crate::{
     framework::{EngineRequest, MountView, TokenFields, TokenParams, list_response},
     logical::{
@@ -56,14 +57,22 @@ pub(super) struct RoleFields {
     lease: Option<Ttl>,
     /// Not supported. It must be false.
     ocsp_enabled: Option<bool>,
+}
+
+#[derive(Deserialize, JsonSchema)]
+pub(super) struct OcspFields {
+    /// Has no effect without OCSP.
+    ocsp_ca_certificates: Option<String>,
+    /// Has no effect without OCSP.
+    ocsp_fail_open: Option<bool>,
+    /// Has no effect without OCSP.
+    ocsp_max_retries: Option<i64>,
+    /// Has no effect without OCSP.
+    ocsp_query_all_servers: Option<bool>,
     /// Has no effect without OCSP.
     ocsp_servers_override: Option<Vec<String>>,
     /// Has no effect without OCSP.
-    #[serde(rename = "ocsp_fail_open")]
-    _ocsp_fail_open: Option<bool>,
-    /// Has no effect without OCSP.
-    #[serde(rename = "ocsp_query_all_servers")]
-    _ocsp_query_all_servers: Option<bool>,
+    ocsp_this_update_max_age: Option<Ttl>,
 }
 
 /// A role of the auth method cert: which client certificates can log in.
@@ -229,9 +238,6 @@ impl Role {
         if let Some(name) = fields.display_name {
             self.display_name = if name.is_empty() { self.name.clone() } else { name };
         }
-        if fields.ocsp_servers_override.is_some() {
-            self.token.mark_used(OCSP_SERVERS);
-        }
         if fields.ocsp_enabled.unwrap_or(false) {
             return Err(ApiError::invalid("OCSP is not supported: write CRLs to crls/<name>"));
         }
@@ -281,14 +287,17 @@ pub(super) fn list(request: &EngineRequest<'_>, _: NoFields, view: &mut MountVie
 
 /// Returns the settings of a role.
 pub(super) fn read(request: &EngineRequest<'_>, _: NoFields, view: &mut MountView) -> HandlerResult {
-    let role = Role::load(request.param("name"), view)?.ok_or(ApiError::NotFound)?;
-    Ok(ResponseBody::data(role.to_json(&role.organizations(view)?)))
+    let name = request.param("name");
+    let role = Role::load(name, view)?.ok_or(ApiError::NotFound)?;
+    let mut data = role.to_json(&role.organizations(view)?);
+    data.extend(no_effect::load(&format!("certs/{name}"), view)?);
+    Ok(ResponseBody::data(data))
 }
 
 /// Creates or changes a role.
 pub(super) fn write(
     request: &EngineRequest<'_>,
-    (mut fields, token): (RoleFields, TokenFields),
+    (mut fields, ocsp, token): (RoleFields, OcspFields, TokenFields),
     view: &mut MountView,
 ) -> HandlerResult {
     let name = request.param("name");
@@ -303,6 +312,15 @@ pub(super) fn write(
         role.store_organizations(patterns, view)?;
         role.token.mark_used(ORGANIZATIONS);
     }
+    let ocsp = serde_json::json!({
+        "ocsp_ca_certificates": ocsp.ocsp_ca_certificates,
+        "ocsp_fail_open": ocsp.ocsp_fail_open,
+        "ocsp_max_retries": ocsp.ocsp_max_retries,
+        "ocsp_query_all_servers": ocsp.ocsp_query_all_servers,
+        OCSP_SERVERS: ocsp.ocsp_servers_override,
+        "ocsp_this_update_max_age": ocsp.ocsp_this_update_max_age.map(|age| age.0),
+    });
+    no_effect::change(&format!("certs/{name}"), ocsp, view)?;
     view.put(&["cert", name], &role)?;
     Ok(ResponseBody::NoContent)
 }
@@ -312,6 +330,7 @@ pub(super) fn delete(request: &EngineRequest<'_>, _: NoFields, view: &mut MountV
     let name = request.param("name");
     if let Some(role) = Role::load(name, view)? {
         role.store_organizations(Vec::new(), view)?;
+        no_effect::delete(&format!("certs/{name}"), view)?;
         view.delete(&["cert", name])?;
     }
     Ok(ResponseBody::NoContent)

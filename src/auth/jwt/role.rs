@@ -135,6 +135,9 @@ impl Role {
                 self.token.mark_used(name);
             }
         }
+        if fields.claim_mappings.is_some() {
+            self.token.mark_used("claim_mappings");
+        }
         let claims = fields.bound_claims.map(|claims| Value::Object(claims.into_iter().collect()));
         set(&mut self.bound_claims, claims.map(|claims| claims.to_string()));
         set(&mut self.bound_subject, fields.bound_subject);
@@ -226,6 +229,7 @@ pub(super) fn list(request: &EngineRequest<'_>, _: NoFields, view: &mut MountVie
 pub(super) fn read(request: &EngineRequest<'_>, _: NoFields, view: &mut MountView) -> HandlerResult {
     let role = view.get::<Role>(&["role", request.param("name")])?.ok_or(ApiError::NotFound)?;
     let bound_claims = role.bound_claims()?;
+    let has_mappings = !role.claim_mappings.is_empty() || role.token.is_used("claim_mappings");
     let mappings: Map<_, _> =
         role.claim_mappings.into_iter().map(|(name, key)| (name, Value::from(key))).collect();
     let mut data = json::object([
@@ -234,7 +238,7 @@ pub(super) fn read(request: &EngineRequest<'_>, _: NoFields, view: &mut MountVie
         ("bound_subject", role.bound_subject.into()),
         ("bound_claims", if role.bound_claims.is_empty() { Value::Null } else { bound_claims.into() }),
         ("bound_claims_type", if role.uses_globs { "glob" } else { "string" }.into()),
-        ("claim_mappings", if mappings.is_empty() { Value::Null } else { mappings.into() }),
+        ("claim_mappings", if has_mappings { mappings.into() } else { Value::Null }),
         ("user_claim", role.user_claim.into()),
         ("user_claim_json_pointer", role.user_claim_is_pointer.into()),
         ("groups_claim", role.groups_claim.into()),
@@ -245,7 +249,6 @@ pub(super) fn read(request: &EngineRequest<'_>, _: NoFields, view: &mut MountVie
         ("allowed_redirect_uris", role.token.list_json("allowed_redirect_uris", &role.redirect_uris)),
         ("max_age", role.max_age_s.into()),
         ("verbose_oidc_logging", role.logs_claims.into()),
-        ("alias_metadata", Map::new().into()),
     ]);
     // Vault does not have these fields, so other roles look the same as there.
     if role.uses_device_flow {

@@ -32,7 +32,7 @@ pub struct Config {
     pub token_reviewer_jwt: SecretString,
     /// Public keys or certificates in PEM. If there are any, one of them must have signed a token.
     pub pem_keys: Vec<String>,
-    /// Issuer that tokens must have, if disable_iss_validation is false.
+    /// Issuer that tokens must have, if disable_iss_validation is false. Without it, any issuer is allowed.
     issuer: String,
     /// Whether the issuer is left to the API server. The default is true.
     disable_iss_validation: Option<bool>,
@@ -57,8 +57,7 @@ impl Config {
 
     /// Returns the issuer that tokens must have, if it is checked.
     pub fn required_issuer(&self) -> Option<&str> {
-        let issuer = if self.issuer.is_empty() { "kubernetes/serviceaccount" } else { &self.issuer };
-        (self.disable_iss_validation == Some(false)).then_some(issuer)
+        (self.disable_iss_validation == Some(false) && !self.issuer.is_empty()).then_some(&self.issuer)
     }
 }
 
@@ -78,7 +77,7 @@ pub fn read(_: &EngineRequest<'_>, _: NoFields, view: &mut MountView) -> Handler
         "token_reviewer_jwt_set": !config.token_reviewer_jwt.is_empty(),
         "pem_keys": config.pem_keys,
         "issuer": config.issuer,
-        "disable_iss_validation": config.required_issuer().is_none(),
+        "disable_iss_validation": config.disable_iss_validation.unwrap_or(true),
         "disable_local_ca_jwt": config.disable_local_ca_jwt,
         "use_annotations_as_alias_metadata": config.use_annotations_as_alias_metadata,
     }))))

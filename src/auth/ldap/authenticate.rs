@@ -230,7 +230,7 @@ impl Session<'_> {
                     Err(error) => return Err(failed(error)),
                 }
             }
-        } else if !settings.groupdn.is_empty() && !settings.groupfilter.is_empty() {
+        } else if !settings.groupdn.is_empty() {
             let filter = encoded("groupfilter", settings.group_filter(dn, username))?;
             let page_size = settings.max_page_size.clamp(0, i32::MAX.into()) as u32;
             let search =

@@ -210,7 +210,7 @@ impl Config {
 
     fn check(&self) -> Result<(), ApiError> {
         let settings = &self.settings;
-        settings.check()?;
+        settings.clone().with_defaults().check()?;
         if self.client_tls_cert.is_empty() != self.client_tls_key.is_empty() {
             return Err(ApiError::invalid("both client_tls_cert and client_tls_key must be set"));
         }
@@ -253,25 +253,41 @@ impl Settings {
         if self.case_sensitive_names { name.to_owned() } else { name.to_lowercase() }
     }
 
-    /// Replaces empty values with their defaults, and converts to lower case what Vault converts.
+    /// Converts the settings to the form that Vault stores and shows.
     fn normalize(&mut self) {
         let defaults = Self::default();
         for (value, default) in [
-            (&mut self.url, defaults.url),
-            (&mut self.userattr, defaults.userattr),
+            (&mut self.url, String::new()),
+            (&mut self.userattr, String::new()),
+            (&mut self.dereference_aliases, String::new()),
             (&mut self.tls_min_version, defaults.tls_min_version),
             (&mut self.tls_max_version, defaults.tls_max_version),
-            (&mut self.dereference_aliases, defaults.dereference_aliases),
             (&mut self.schema, defaults.schema),
         ] {
             *value = if value.is_empty() { default } else { value.to_lowercase() };
         }
     }
 
+    /// Fills in the settings that are shown as empty, but then work like their defaults.
+    pub fn with_defaults(mut self) -> Self {
+        let defaults = Self::default();
+        for (value, default) in [
+            (&mut self.userattr, defaults.userattr),
+            (&mut self.groupfilter, defaults.groupfilter),
+            (&mut self.dereference_aliases, defaults.dereference_aliases),
+        ] {
+            if value.is_empty() {
+                *value = default;
+            }
+        }
+        self
+    }
+
     fn check(&self) -> Result<(), ApiError> {
-        servers("url", &self.url)?;
-        if !self.rotation_url.is_empty() {
-            servers("rotation_url", &self.rotation_url)?;
+        for (name, urls) in [("url", &self.url), ("rotation_url", &self.rotation_url)] {
+            if !urls.is_empty() {
+                servers(name, urls)?;
+            }
         }
         for (name, value, allowed) in [
             ("tls_min_version", &self.tls_min_version, &TLS_VERSIONS[..]),
@@ -299,10 +315,7 @@ impl Settings {
         if user_filter("a")? == user_filter("b")? {
             return Err(ApiError::invalid("invalid userfilter: it must have {{.Username}}"));
         }
-        if !self.groupfilter.is_empty() {
-            check_filter("groupfilter", self.group_filter("cn=a", "a"))?;
-        }
-        Ok(())
+        check_filter("groupfilter", self.group_filter("cn=a", "a")).map(drop)
     }
 }
 

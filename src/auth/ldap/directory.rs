@@ -70,7 +70,8 @@ pub struct Directory {
 impl Cacheable for Directory {
     type Stored = Config;
 
-    fn parse(config: Config) -> Result<Self, ApiError> {
+    fn parse(mut config: Config) -> Result<Self, ApiError> {
+        config.settings = config.settings.with_defaults();
         Ok(Self {
             config,
             tls: OnceLock::new(),

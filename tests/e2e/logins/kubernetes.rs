@@ -169,10 +169,16 @@ async fn every_restriction_is_enforced(client: &Client, config: &Value, jwt: &st
     for forged in [format!("{signed}."), format!("{signed}.{}", "A".repeat(86)), "admin".to_owned()] {
         assert_eq!(login(client, "web", &forged).await.status, 403);
     }
+    for (issuer, status) in [("https://test", 200), ("https://other", 403)] {
+        let mut changed = config.clone();
+        (changed["issuer"], changed["disable_iss_validation"]) = (json!(issuer), json!(false));
+        post(client, "auth/kubernetes/config", changed).await.ok().unwrap();
+        assert_eq!(login(client, "web", jwt).await.status, status, "{issuer}");
+    }
     let other_key = rcgen::KeyPair::generate().unwrap().public_key_pem();
     for (field, value, status) in [
         ("pem_keys", json!([other_key]), 403),
-        ("disable_iss_validation", json!(false), 403),
+        ("disable_iss_validation", json!(false), 200),
         ("kubernetes_ca_cert", json!(rcgen::generate_simple_self_signed([]).unwrap().cert.pem()), 503),
         ("issuer", json!("not checked"), 200),
     ] {

@@ -1,5 +1,6 @@
 //! Logins: identity, and the auth methods that ask other servers.
 
+mod empty_values;
 mod failures;
 mod identity;
 mod identity_tokens;

@@ -1,7 +1,7 @@
 //! The auth method ldap with a real directory.
 
 mod faults;
-mod slapd;
+pub(super) mod slapd;
 
 use std::{path::Path, process::Command, time::Duration};
 
