@@ -65,10 +65,32 @@ pub fn encode_filter(filter: &str) -> Result<Vec<u8>, String> {
     if is_too_deep || filter.len() > MAX_FILTER_BYTES {
         return Err("the filter is too long, or nested too deeply".to_owned());
     }
-    let parsed = ldap3::parse_filter(filter).map_err(|()| "it is not a filter of RFC 4515")?;
+    let parsed = without_double_parentheses(filter).and_then(|filter| ldap3::parse_filter(filter).ok());
+    let parsed = parsed.ok_or("it is not a filter of RFC 4515")?;
     let mut bytes = BytesMut::new();
     encode_into(&mut bytes, parsed.into_structure()).map_err(|error| error.to_string())?;
     Ok(bytes.to_vec())
+}
+
+/// Turns each `((a=b))` into `(a=b)`, as Vault does. `None` for `((a=b)(c=d))`, which has no operator.
+fn without_double_parentheses(filter: &str) -> Option<String> {
+    // For each open parenthesis: whether it is left out.
+    let (mut result, mut left_out) = (String::new(), Vec::new());
+    let mut chars = filter.chars().peekable();
+    while let Some(char) = chars.next() {
+        let mut is_left_out = false;
+        if char == '(' {
+            is_left_out = chars.peek() == Some(&'(');
+            left_out.push(is_left_out);
+        } else if char == ')' {
+            is_left_out = left_out.pop()?;
+            if left_out.last() == Some(&true) && chars.peek() != Some(&')') {
+                return None;
+            }
+        }
+        result.extend((!is_left_out).then_some(char));
+    }
+    left_out.is_empty().then_some(result)
 }
 
 /// An attribute that a filter compares with the username, such as `(mail={{.Username}}@example.org)`.
@@ -131,4 +153,19 @@ fn split_dn(dn: &str) -> Option<Vec<(&str, String)>> {
         rest = text.get(text.len() - bytes.len() + 1..).unwrap_or_default();
     }
     Some(parts)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn double_parentheses_are_ignored() {
+        for (double, single) in [("(((a=b)))", "(a=b)"), ("((&((a=b))(!((c=d)))))", "(&(a=b)(!(c=d)))")] {
+            assert_eq!(encode_filter(double).unwrap(), encode_filter(single).unwrap());
+        }
+        for wrong in ["((a=b)", "(a=b))", "(())", "(|(a=b)((c=d)(e=f)))"] {
+            assert!(encode_filter(wrong).is_err(), "{wrong}");
+        }
+    }
 }
