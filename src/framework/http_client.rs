@@ -10,6 +10,7 @@ use keystead_client::{
 };
 use keystead_tls::ClientTls;
 use parking_lot::Mutex;
+use tokio::time::timeout;
 
 use crate::state::{FairQueue, preparing_client};
 
@@ -19,6 +20,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Number of calls that one client makes at the same time. The addresses of requests take turns.
 const MAX_CALLS: usize = 32;
+const MAX_REDIRECTS: usize = 10;
 const MAX_RESPONSE_BYTES: usize = 1 << 20;
 /// Number of servers to which one client keeps connections open.
 const MAX_SERVERS: usize = 8;
@@ -32,8 +34,8 @@ const MAX_SERVERS: usize = 8;
 pub struct HttpClient {
     tls: ClientTls,
     turns: Arc<FairQueue>,
-    /// The transports by the origin of their server, and by whether they follow a redirect.
-    transports: Mutex<HashMap<(String, bool), Arc<Client>>>,
+    /// The transports by the origin of their server.
+    transports: Mutex<HashMap<String, Arc<Client>>>,
 }
 
 /// The reason why a call has no response. It names the URL and the cause, and has no secrets.
@@ -52,12 +54,25 @@ impl HttpClient {
         }
     }
 
-    /// Gets a public document. Follows one redirect, but not from HTTPS to HTTP.
+    /// Gets a public document. Follows redirects, but not from HTTPS to HTTP.
     ///
     /// # Errors
     /// If there is no complete response. An error status is not an error here.
     pub async fn get(&self, url: &str) -> Result<HttpResponse, HttpError> {
-        self.call("GET", url, &[], None, true).await
+        let follow = async {
+            let mut url = url.to_owned();
+            for _ in 0..=MAX_REDIRECTS {
+                let response = self.send("GET", &url, &[], None).await?;
+                let Some(target) = redirect_target(&url, &response) else { return Ok(response) };
+                if url.starts_with("https:") && !target.starts_with("https:") {
+                    return Err(HttpError(format!("{url} redirects to a URL without https")));
+                }
+                url = target;
+            }
+            Err(HttpError(format!("stopped after {MAX_REDIRECTS} redirects, at {url}")))
+        };
+        let followed = timeout(QUEUE_TIMEOUT + CALL_TIMEOUT, follow).await;
+        followed.unwrap_or_else(|_| Err(HttpError(format!("{url} and its redirects take too long"))))
     }
 
     /// Sends a request that may have credentials. Follows no redirect.
@@ -71,21 +86,10 @@ impl HttpClient {
         headers: &[(HeaderName, &str)],
         body: Option<Bytes>,
     ) -> Result<HttpResponse, HttpError> {
-        self.call(method, url, headers, body, false).await
-    }
-
-    async fn call(
-        &self,
-        method: &str,
-        url: &str,
-        headers: &[(HeaderName, &str)],
-        body: Option<Bytes>,
-        follow_redirect: bool,
-    ) -> Result<HttpResponse, HttpError> {
         let invalid = || HttpError(format!("{url:?} is not a URL that begins with http:// or https://"));
         let uri: Uri = url.parse().map_err(|_| invalid())?;
         let (scheme, authority) = uri.scheme_str().zip(uri.authority()).ok_or_else(invalid)?;
-        let transport = self.transport(format!("{scheme}://{authority}"), follow_redirect)?;
+        let transport = self.transport(format!("{scheme}://{authority}"))?;
         let path =
             uri.query().map_or_else(|| uri.path().to_owned(), |query| format!("{}?{query}", uri.path()));
 
@@ -104,13 +108,12 @@ impl HttpClient {
         response.map_err(|error| HttpError(error.to_string()))
     }
 
-    fn transport(&self, origin: String, follow_redirect: bool) -> Result<Arc<Client>, HttpError> {
-        let key = (origin, follow_redirect);
+    fn transport(&self, origin: String) -> Result<Arc<Client>, HttpError> {
         let mut transports = self.transports.lock();
-        if let Some(transport) = transports.get(&key) {
+        if let Some(transport) = transports.get(&origin) {
             return Ok(Arc::clone(transport));
         }
-        let address = Address::parse(&key.0).map_err(|error| HttpError(error.to_string()))?;
+        let address = Address::parse(&origin).map_err(|error| HttpError(error.to_string()))?;
         let tls = match self.tls.build() {
             Ok(tls) => Some(tls),
             // A system without root certificates can still use plain HTTP.
@@ -122,7 +125,7 @@ impl HttpClient {
             tls,
             proxies: Arc::new(ProxySettings::from_variables(|name| environment.variable(name))),
             timeout: CALL_TIMEOUT,
-            follow_redirects: follow_redirect,
+            follow_redirects: false,
             max_response_bytes: MAX_RESPONSE_BYTES,
             ..ClientConfig::new(address)
         };
@@ -130,7 +133,20 @@ impl HttpClient {
         if transports.len() >= MAX_SERVERS {
             transports.clear();
         }
-        transports.insert(key, Arc::clone(&transport));
+        transports.insert(origin, Arc::clone(&transport));
         Ok(transport)
     }
+}
+
+/// Returns the URL to which the response from `url` redirects, if it does.
+fn redirect_target(url: &str, response: &HttpResponse) -> Option<String> {
+    let location = response.headers.get(header::LOCATION).filter(|_| response.status.is_redirection())?;
+    let (location, from) = (location.to_str().ok()?, url.parse::<Uri>().ok()?);
+    let (scheme, authority) = from.scheme_str().zip(from.authority())?;
+    Some(match location {
+        _ if location.starts_with("http://") || location.starts_with("https://") => location.to_owned(),
+        _ if location.starts_with("//") => format!("{scheme}:{location}"),
+        _ if location.starts_with('/') => format!("{scheme}://{authority}{location}"),
+        _ => format!("{scheme}://{authority}{}/{location}", from.path().rsplit_once('/')?.0),
+    })
 }

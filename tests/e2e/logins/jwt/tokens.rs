@@ -326,3 +326,19 @@ async fn command_line_and_rust_client_log_in_with_a_file() {
     std::fs::remove_file(&file).unwrap();
     assert!(matches!(own_name().await, Err(Error::LoginFailed(why)) if why.contains("cannot read")));
 }
+
+#[tokio::test]
+async fn keys_are_found_behind_several_redirects() {
+    let signer = Signer::new("ES256", "key");
+    let (provider, other) = (Provider::start(&[]).await, Provider::start(&[&signer]).await);
+    provider.answer("/a", Answer::Redirect("/old/b".to_owned()));
+    provider.answer("/old/b", Answer::Redirect("c".to_owned()));
+    provider.answer("/old/c", Answer::Redirect(other.keys_url()));
+    provider.answer("/loop", Answer::Redirect("/loop".to_owned()));
+    let cluster = Box::pin(one_node().ready()).await.unwrap();
+    let root = cluster.at(0).client();
+    enable(&root, "jwt", json!({ "jwks_url": format!("{}/a", provider.url) })).await;
+    assert_accepted(&log_in(&root, "jwt", &signer.sign(&claims(json!({})))).await);
+    let endless = json!({ "jwks_url": format!("{}/loop", provider.url) });
+    assert_refused(&root.call("POST", "auth/jwt/config", Some(&endless)).await.unwrap(), "10 redirects");
+}
