@@ -17,6 +17,8 @@ use crate::logical::json;
 
 /// Maximum number of keys that are read from one key set.
 const MAX_KEYS: usize = 100;
+/// The header is parsed before the signature is checked. It can have a chain of certificates.
+const MAX_HEADER_BYTES: usize = 32 << 10;
 
 /// The supported algorithms: the name in a token, the type of its keys, and the implementation.
 fn algorithms() -> [(&'static str, &'static str, &'static dyn VerificationAlgorithm); 10] {
@@ -143,7 +145,7 @@ impl SignedToken {
         let decode = |part: &str| URL_SAFE_NO_PAD.decode(part).ok();
         let (signed, signature) = text.rsplit_once('.')?;
         let (header, payload) = signed.split_once('.')?;
-        let header = json::parse(&decode(header)?).ok()?;
+        let header = json::parse(&decode(header).filter(|json| json.len() <= MAX_HEADER_BYTES)?).ok()?;
         let token = Self {
             algorithm: header["alg"].as_str()?.to_owned(),
             key_id: header["kid"].as_str().filter(|id| !id.is_empty()).map(str::to_owned),

@@ -7,8 +7,10 @@ use crate::{
     state::Transaction,
 };
 
-/// Maximum length of a body without a valid token. A login has a few kilobytes at most.
+/// Maximum length of a body without a valid token.
 const MAX_BYTES: usize = 64 << 10;
+/// The same limit for `auth/MOUNT/login`. A JWT of this length has about 5,000 ids of groups.
+const MAX_LOGIN_BYTES: usize = 256 << 10;
 /// The same limit for requests that may contain OpenPGP keys or CA certificates.
 const MAX_BYTES_WITH_KEYS: usize = 2 << 20;
 /// Maximum number of values and list items in a body without a valid token.
@@ -25,7 +27,9 @@ pub(crate) fn has_many_values(body: &[u8]) -> bool {
 impl Core {
     /// Whether a body of this length is too long for a client without a valid token.
     pub(crate) fn is_long_body(&self, request: &Request, context: &RequestContext, length: usize) -> bool {
-        if length <= MAX_BYTES {
+        let path = request.path.as_str();
+        let is_login = path.starts_with("auth/") && path.ends_with("/login");
+        if length <= if is_login { MAX_LOGIN_BYTES } else { MAX_BYTES } {
             return false;
         }
         let route = routes::find_for(request);
@@ -99,9 +103,10 @@ fn require_holder(call: &UncheckedCall<'_>, txn: &mut Transaction) -> Result<(),
 
 fn too_large() -> ApiError {
     ApiError::TooLarge(format!(
-        "http: request body too large: a request that needs no token may have {} KiB ({} MiB with PGP keys) and \
-         {MAX_VALUES} values",
+        "http: request body too large: a request that needs no token may have {} KiB ({} KiB with a JWT, {} MiB \
+         with PGP keys) and {MAX_VALUES} values",
         MAX_BYTES >> 10,
+        MAX_LOGIN_BYTES >> 10,
         MAX_BYTES_WITH_KEYS >> 20
     ))
 }

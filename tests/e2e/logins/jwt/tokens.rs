@@ -342,3 +342,17 @@ async fn keys_are_found_behind_several_redirects() {
     let endless = json!({ "jwks_url": format!("{}/loop", provider.url) });
     assert_refused(&root.call("POST", "auth/jwt/config", Some(&endless)).await.unwrap(), "10 redirects");
 }
+
+#[tokio::test]
+async fn token_with_thousands_of_groups_logs_in() {
+    let signer = Signer::new("ES256", "key");
+    let cluster = Box::pin(one_node().ready()).await.unwrap();
+    let root = cluster.at(0).client();
+    enable(&root, "jwt", json!({ "jwt_validation_pubkeys": signer.pem() })).await;
+    post(&root, "auth/jwt/role/ci", role(json!({ "groups_claim": "groups" }))).await;
+    for (count, status) in [(4_000, 200), (6_000, 413)] {
+        let groups: Vec<_> = (0..count).map(|id| format!("{id:036}")).collect();
+        let jwt = signer.sign(&claims(json!({ "groups": groups })));
+        assert_eq!(log_in(&root.clone().without_token(), "jwt", &jwt).await.status, status);
+    }
+}
