@@ -123,6 +123,11 @@ pub enum ApiError {
     /// Nodes below feature level 4 cannot decode it. They never get it, because they have no keys.
     #[error("{1}")]
     Key(KeyErrorCode, String),
+    /// 400 with a message, and with a JSON text for the field `data` of the response.
+    ///
+    /// Nodes below feature level 4 cannot decode it.
+    #[error("{0}")]
+    InvalidWithData(String, String),
 }
 
 /// Why a transit key cannot do what was asked. Other APIs than Vault's have a status for each.

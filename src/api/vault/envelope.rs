@@ -68,6 +68,10 @@ impl Serialize for Errors<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut document = serializer.serialize_struct("Errors", 1)?;
         document.serialize_field("errors", &errors(self.0))?;
+        if let ApiError::InvalidWithData(_, data) = self.0 {
+            let data: serde_json::Value = serde_json::from_str(data).map_err(serde::ser::Error::custom)?;
+            document.serialize_field("data", &data)?;
+        }
         document.end()
     }
 }

@@ -66,7 +66,7 @@ pub fn error_status(error: &ApiError) -> StatusCode {
         | ApiError::LeaderOnly
         | ApiError::Busy(_)
         | ApiError::Key(KeyErrorCode::Unavailable, _) => StatusCode::SERVICE_UNAVAILABLE,
-        ApiError::Key(..) => StatusCode::BAD_REQUEST,
+        ApiError::Key(..) | ApiError::InvalidWithData(..) => StatusCode::BAD_REQUEST,
     }
 }
 

@@ -2,11 +2,13 @@
 
 use schemars::JsonSchema;
 use serde::Deserialize;
+use serde_json::{Value, json};
 
 use crate::{
     framework::{Access, Also, EngineRequest, EngineRoute, MountView, route, writes},
     identity::{Alias, Entity},
     logical::{ApiError, HandlerResult, Operation::Update, ResponseBody},
+    state::MountTable,
 };
 
 pub(super) fn routes() -> Vec<EngineRoute> {
@@ -41,6 +43,7 @@ fn merge(_: &EngineRequest<'_>, mut fields: MergeFields, view: &mut MountView) -
     }
     fields.from_entity_ids.sort_unstable();
     fields.from_entity_ids.dedup();
+    let mounts = view.mounts()?;
     let mut store = view.identity();
     let to = store.entity(&fields.to_entity_id)?;
     let mut to = to.ok_or_else(|| ApiError::invalid("entity id to merge to is invalid"))?;
@@ -57,9 +60,11 @@ fn merge(_: &EngineRequest<'_>, mut fields: MergeFields, view: &mut MountView) -
         store.move_memberships(&from, &mut to)?;
         store.merge_mfa_secrets(id, &to.id, fields.force)?;
         store.delete_entity(id)?;
+        let conflicts = conflicting_aliases(&to, &from, &mounts);
         for mut alias in from.aliases {
             alias.merged_from_ids.push(from.id.clone());
-            add_alias(&mut to, alias, &fields.conflicting_alias_ids_to_keep)?;
+            add_alias(&mut to, alias, &fields.conflicting_alias_ids_to_keep)
+                .map_err(|message| ApiError::InvalidWithData(message, conflicts.to_string()))?;
         }
         to.merged_entity_ids.extend(from.merged_entity_ids);
         to.merged_entity_ids.push(from.id);
@@ -68,8 +73,28 @@ fn merge(_: &EngineRequest<'_>, mut fields: MergeFields, view: &mut MountView) -
     Ok(ResponseBody::NoContent)
 }
 
+/// Lists the aliases of two entities at the mounts that both have one for, as Vault does.
+fn conflicting_aliases(to: &Entity, from: &Entity, mounts: &MountTable) -> Value {
+    let mut conflicts = Vec::new();
+    for own in &to.aliases {
+        let accessor = &own.mount_accessor;
+        let Some(other) = from.aliases.iter().find(|other| other.mount_accessor == *accessor) else { continue };
+        let mount = mounts.auth_methods().find(|mount| mount.accessor == *accessor);
+        conflicts.extend([(to, own), (from, other)].map(|(entity, alias)| {
+            json!({
+                "alias": alias.name,
+                "entity": entity.name,
+                "entity_id": entity.id,
+                "mount": mount.map(|mount| &mount.type_name),
+                "mount_path": mount.map(|mount| &mount.path),
+            })
+        }));
+    }
+    conflicts.into()
+}
+
 /// Adds an alias to an entity. Of two aliases at one mount, the one in `keep` stays.
-fn add_alias(to: &mut Entity, alias: Alias, keep: &[String]) -> Result<(), ApiError> {
+fn add_alias(to: &mut Entity, alias: Alias, keep: &[String]) -> Result<(), String> {
     let Some(own) = to.aliases.iter_mut().find(|own| own.mount_accessor == alias.mount_accessor) else {
         to.aliases.push(alias);
         return Ok(());
@@ -78,11 +103,11 @@ fn add_alias(to: &mut Entity, alias: Alias, keep: &[String]) -> Result<(), ApiEr
         (true, false) => {}
         (false, true) => *own = alias,
         _ => {
-            return Err(ApiError::invalid(format!(
+            return Err(format!(
                 "conflicting mount accessors in following alias IDs: {}, {}; name exactly one of them in \
                  conflicting_alias_ids_to_keep",
                 own.id, alias.id
-            )));
+            ));
         }
     }
     Ok(())
