@@ -170,7 +170,7 @@ test("a user enrols for MFA during the login", async ({ page, vault }) => {
 });
 
 test("an expired session keeps the typed secret", async ({ page, vault }) => {
-  const token = await vault.token("payments");
+  const token = (await vault.write("auth/userpass/login/bo", { password: "bo-password" })).client_token;
   await logInWithToken(page, vault.url, token);
   await page.goto(`${vault.url}/ui/secrets/secret/payments/?view=new`);
   await page.getByLabel("Name").fill("paypal");

@@ -139,7 +139,8 @@ async fn log_in_with_token(request: &PageRequest, next: &str) -> PageResult {
         about => about?,
     };
     let user = about["display_name"].as_str().unwrap_or("token");
-    begin_session(request, &Session::new(token, user, false, request.session.as_ref()), next).await
+    let session = Session::new(token, user, about.text("entity_id"), false, request.session.as_ref());
+    begin_session(request, &session, next).await
 }
 
 async fn log_in_with_password(request: &PageRequest, mount: &str, next: &str) -> PageResult {
@@ -234,7 +235,8 @@ async fn continue_login(request: &PageRequest, auth: &Value, next: &str) -> Page
         about => about?,
     };
     let user = auth["metadata"]["username"].as_str().or(about["display_name"].as_str()).unwrap_or("user");
-    begin_session(request, &Session::new(token, user, true, request.session.as_ref()), next).await
+    let session = Session::new(token, user, auth.text("entity_id"), true, request.session.as_ref());
+    begin_session(request, &session, next).await
 }
 
 async fn begin_session(request: &PageRequest, session: &Session, next: &str) -> PageResult {

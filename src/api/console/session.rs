@@ -82,13 +82,17 @@ record!(Session);
 impl Session {
     /// Creates a session.
     ///
-    /// It takes over the CSRF token of the browser's `previous` session, so that a form in another tab
-    /// can still be saved.
-    pub fn new(token: &str, user: &str, owns_token: bool, previous: Option<&Self>) -> Self {
+    /// It takes over the CSRF token of the browser's `previous` session if both have the same entity,
+    /// so that a form in another tab can still be saved. `entity_id` can be empty.
+    pub fn new(token: &str, user: &str, entity_id: &str, owns_token: bool, previous: Option<&Self>) -> Self {
+        // A CSRF token ends with the id of its entity, so no other user takes it over.
+        let suffix = format!(".{entity_id}");
+        let kept = previous.map(|previous| &previous.csrf_token);
+        let kept = kept.filter(|kept| !entity_id.is_empty() && kept.expose().ends_with(&suffix));
         Self {
             token: SecretString::new(token.to_owned()),
             expires_ms: wall_ms() + MAX_SESSION_MS,
-            csrf_token: previous.map_or_else(random_text, |previous| previous.csrf_token.clone()),
+            csrf_token: kept.cloned().unwrap_or_else(|| SecretString::new(format!("{}{suffix}", random_text().expose()))),
             user: user.chars().take(MAX_NAME_CHARS).collect(),
             owns_token,
         }
@@ -137,10 +141,19 @@ mod tests {
 
     #[test]
     fn an_old_session_has_no_token() {
-        let mut session = Session::new("hvs.one", "ana", true, None);
+        let mut session = Session::new("hvs.one", "ana", "", true, None);
         assert!(session.token().is_some());
         session.expires_ms -= MAX_SESSION_MS;
         assert!(session.token().is_none());
+    }
+
+    #[test]
+    fn only_the_same_entity_keeps_the_csrf_token() {
+        for (first, second, is_kept) in [("a", "a", true), ("a", "b", false), ("a", "", false), ("", "", false)] {
+            let previous = Session::new("hvs.one", "ana", first, true, None);
+            let next = Session::new("hvs.two", "ana", second, true, Some(&previous));
+            assert_eq!(next.csrf_token.ct_eq(previous.csrf_token.expose()), is_kept, "{first} {second}");
+        }
     }
 
     #[test]
