@@ -38,6 +38,8 @@ pub struct TokenFields {
     pub token_ttl: Option<Ttl>,
     /// Type of the tokens: service, batch, default, default-service or default-batch.
     pub token_type: Option<String>,
+    /// Not supported. It must be false.
+    pub token_strictly_bind_ip: Option<bool>,
     /// Metadata for the aliases of all clients. Only the auth method ldap supports it.
     pub alias_metadata: Option<Pairs>,
     /// Former name of token_bound_cidrs.
@@ -107,6 +109,9 @@ impl TokenParams {
             let text =
                 "alias_metadata is not supported yet for this auth method; set custom_metadata of the alias";
             return Err(ApiError::invalid(text));
+        }
+        if fields.token_strictly_bind_ip == Some(true) {
+            return Err(ApiError::invalid("token_strictly_bind_ip is not supported; set token_bound_cidrs"));
         }
         let seconds = |sent: Option<Ttl>, current: u64| sent.map_or(current, |ttl| ttl.0);
         self.ttl_s = seconds(self.either("ttl", fields.token_ttl, fields.ttl), self.ttl_s);

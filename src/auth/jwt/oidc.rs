@@ -221,8 +221,11 @@ fn finish(
     let accepted = answer.and_then(|mut user| {
         let checked = check_id_token(&user.claims, nonce, &provider, role, now_ms);
         checked.map_err(|refusal| refusal.prefixed(TOKEN_INVALID))?;
+        // Only the ID token is signed, so userinfo adds claims and replaces none.
         for (name, value) in user.userinfo {
-            user.claims.0[name] = value;
+            if user.claims.0[&name].is_null() {
+                user.claims.0[name] = value;
+            }
         }
         if role.logs_claims {
             tracing::debug!(role = name.as_str(), claims = %user.claims.0, "claims of an OIDC login");
@@ -258,11 +261,18 @@ fn check_id_token(
     let config = &provider.config;
     claims.check_registered(&config.bound_issuer, role, now_ms)?;
     let is_ours = claims.audiences().iter().any(|audience| *audience == config.client_id)
-        && ["", config.client_id.as_str()].contains(&claims.text("azp"));
+        && match claims.text("azp") {
+            "" => claims.audiences().len() == 1,
+            party => party == config.client_id,
+        };
     let oldest_s =
         ((now_ms / 1_000).saturating_sub(role.max_age_s) as i64).saturating_sub(clock_skew_s(role));
     let (check, message) = if claims.text("iss") != config.discovery_url {
         ("iss", "invalid issuer (iss) claim")
+    } else if claims.time("exp")?.is_none() {
+        ("exp", "the ID token has no expiration time (exp) claim")
+    } else if claims.text("sub").is_empty() {
+        ("sub", "the ID token has no subject (sub) claim")
     } else if !is_ours {
         ("aud", "invalid audience (aud) claim: the ID token is for another client")
     } else if nonce.is_some_and(|nonce| !nonce.ct_eq(claims.text("nonce"))) {

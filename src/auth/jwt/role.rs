@@ -93,7 +93,7 @@ pub(super) struct RoleFields {
     oidc_scopes: Option<Vec<String>>,
     /// The URIs to which the provider may send the browser. On a loopback address, any port matches.
     allowed_redirect_uris: Option<Vec<String>>,
-    /// Longest time since the user has last authenticated at the provider. 0 is no limit.
+    /// Longest time since the user has last authenticated at the provider. 0 is no limit. Only for "oidc".
     max_age: Option<Ttl>,
     /// If true, the server logs the claims from the provider at the level debug.
     verbose_oidc_logging: Option<bool>,
@@ -188,6 +188,8 @@ impl Role {
             "'allowed_redirect_uris' must be set if 'role_type' is 'oidc' or unspecified."
         } else if !self.is_oidc && is_unbound {
             "must have at least one bound constraint when creating/updating a role"
+        } else if !self.is_oidc && self.max_age_s > 0 {
+            "max_age is checked only with role_type \"oidc\"; set it to 0"
         } else if !self.is_oidc && self.uses_device_flow {
             "callback_mode \"device\" needs role_type \"oidc\""
         } else {

@@ -158,6 +158,7 @@ async fn unsupported_restriction_is_refused_unless_empty() {
     for (path, field, restricting, empty) in [
         ("auth/cert/certs/r", "ocsp_enabled", json!(true), json!(false)),
         ("auth/cert/certs/r", "alias_metadata", json!({ "team": "a" }), json!({})),
+        ("auth/cert/certs/r", "token_strictly_bind_ip", json!(true), json!(false)),
         ("auth/token/create", "entity_alias", json!("a"), json!("")),
         ("sys/auth/token/tune", "token_type", json!("batch"), json!("")),
         ("sys/mounts/secret/tune", "token_type", json!("batch"), json!("")),

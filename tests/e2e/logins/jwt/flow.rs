@@ -47,6 +47,13 @@ impl Setup {
             json!({ "id_token": self.signer.sign(&with(claims, changes)), "access_token": "access" });
         self.provider.answer("/token", Answer::Json(200, tokens));
     }
+
+    /// Logs in with an ID token that has these changes.
+    async fn log_in(&self, client: &Client, changes: Value) -> Response {
+        let url = begin(client, REDIRECT).await;
+        self.grant(&url, changes);
+        callback(client, parameter(&url, "state"), "n").await
+    }
 }
 
 fn parameter<'a>(url: &'a str, name: &str) -> &'a str {
@@ -118,6 +125,8 @@ async fn wrong_redirects_states_and_id_tokens_are_refused() {
         (json!({ "iss": "https://other.example" }), "invalid issuer"),
         (json!({ "aud": "other" }), "another client"),
         (json!({ "aud": ["vault", "other"], "azp": "other" }), "another client"),
+        (json!({ "aud": ["vault", "other"] }), "another client"),
+        (json!({ "exp": null }), "no expiration time"),
         (json!({ "sub": "ben" }), "invalid subject"),
         (json!({ "exp": now() - 100 }), "expired"),
         (json!({ "auth_time": now() - 200 }), "max_age"),
@@ -157,6 +166,17 @@ async fn userinfo_counts_only_for_the_subject_of_the_id_token() {
     };
     assert_accepted(&log_in("ana").await);
     assert_refused(&log_in("ben").await, "claim not found in token");
+}
+
+#[tokio::test]
+async fn userinfo_replaces_no_claim_of_the_id_token() {
+    let cluster = Box::pin(one_node().ready()).await.unwrap();
+    let root = cluster.at(0).client();
+    let setup = Setup::new(&root, json!({ "user_claim": "team", "bound_claims": { "team": "blue" } })).await;
+    setup.provider.answer("/userinfo", Answer::Json(200, json!({ "sub": "ana", "team": "blue" })));
+    assert_accepted(&setup.log_in(&root, json!({})).await);
+    assert_refused(&setup.log_in(&root, json!({ "team": "red" })).await, "does not match");
+    assert_refused(&setup.log_in(&root, json!({ "team": "blue", "sub": null })).await, "no subject");
 }
 
 #[tokio::test]

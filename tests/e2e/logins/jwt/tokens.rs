@@ -205,6 +205,7 @@ async fn invalid_configurations_and_roles_are_refused() {
         ("config", json!({ "oidc_discovery_url": format!("{}/", provider.url) }), "use exactly this URL"),
         ("config", jwks(json!({ "jwt_supported_algs": "HS256" })), "unsupported signing algorithm"),
         ("config", jwks(json!({ "oidc_response_types": "id_token" })), "implicit flow"),
+        ("role/ci", role(json!({ "max_age": 60 })), "max_age"),
         ("config", jwks(json!({ "provider_config": { "provider": "gsuite" } })), "provider_config"),
         ("role/a", role(json!({ "bound_audiences": null })), "at least one bound constraint"),
         ("role/a", role(json!({ "bound_claims": { "a": {} } })), "bound claim"),
