@@ -383,21 +383,31 @@ impl Client {
     /// Sends a form with our credentials. The message of a refusal is the provider's error code.
     ///
     /// Providers do not publish which of the two ways of RFC 6749, section 2.3.1 one client must use.
+    /// They refuse the wrong one with all kinds of errors.
     async fn post(&self, url: &str, fields: &str) -> Result<Value, Refusal> {
         let (id, secret) = (&self.provider.config.client_id, self.provider.config.client_secret.expose());
         let pair = Zeroizing::new(format!("{}:{}", escape_query(id), escape_query(secret)));
         let basic = Zeroizing::new(format!("Basic {}", STANDARD.encode(pair.as_bytes())));
         let body =
             |credentials: Zeroizing<String>| Zeroizing::new(format!("{fields}&{}", credentials.as_str()));
-        match self.send(url, body(form(&[("client_id", id)])), Some(&basic)).await {
-            Err(refusal) if ["invalid_client", "invalid_request"].contains(&refusal.message.as_str()) => {
-                self.send(url, body(form(&[("client_id", id), ("client_secret", secret)])), None).await
-            }
+        let first = match self.send(url, body(form(&[("client_id", id)])), Some(&basic)).await? {
+            Err(refusal) if !PENDING.contains(&refusal.message.as_str()) => refusal,
+            outcome => return outcome,
+        };
+        match self.send(url, body(form(&[("client_id", id), ("client_secret", secret)])), None).await? {
+            // The provider wants the first way, so its first answer has the cause.
+            Err(second) if ["invalid_client", "invalid_request"].contains(&second.message.as_str()) => Err(first),
             outcome => outcome,
         }
     }
 
-    async fn send(&self, url: &str, body: Zeroizing<String>, basic: Option<&str>) -> Result<Value, Refusal> {
+    /// Returns the provider's answer. The outer error means that there is none.
+    async fn send(
+        &self,
+        url: &str,
+        body: Zeroizing<String>,
+        basic: Option<&str>,
+    ) -> Result<Result<Value, Refusal>, Refusal> {
         let mut headers = vec![
             (header::CONTENT_TYPE, "application/x-www-form-urlencoded"),
             (header::ACCEPT, "application/json"),
@@ -405,18 +415,22 @@ impl Client {
         headers.extend(basic.map(|basic| (header::AUTHORIZATION, basic)));
         let body = Bytes::from_owner(Zeroizing::new(body.as_bytes().to_vec()));
         let response = self.source().http.send("POST", url, &headers, Some(body)).await;
-        let refused = response.as_ref().ok().filter(|response| matches!(response.status.as_u16(), 400..=428));
-        let Some(refused) = refused else {
-            return json_object(response).map(Value::Object).map_err(unreachable);
+        let response = response.map_err(|error| unreachable(error.to_string()))?;
+        let status = response.status.as_u16();
+        let answer = match status {
+            400..=428 => json::parse(&response.body).unwrap_or_default(),
+            _ => match json_object(Ok(response)).map(Value::Object) {
+                // Some providers send their errors with the status 200.
+                Ok(answer) if answer["error"].as_str().is_some_and(|code| !code.is_empty()) => answer,
+                outcome => return Ok(outcome.map_err(unreachable)),
+            },
         };
-        let answer = json::parse(&refused.body).unwrap_or_default();
         let is_code = |code: &&str| {
             code.len() <= 64 && code.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
         };
         let code = answer["error"].as_str().filter(is_code).unwrap_or("invalid_request");
         let description = answer["error_description"].as_str().unwrap_or_default();
-        Err(Refusal::new("code", code)
-            .with_detail(format!("status {} {description}", refused.status.as_u16())))
+        Ok(Err(Refusal::new("code", code).with_detail(format!("status {status} {description}"))))
     }
 }
 

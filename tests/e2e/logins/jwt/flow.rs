@@ -39,13 +39,17 @@ impl Setup {
 
     /// Lets the provider answer with an ID token for the login with this URL.
     fn grant(&self, url: &str, changes: Value) {
+        self.provider.answer("/token", self.tokens(url, changes));
+    }
+
+    fn tokens(&self, url: &str, changes: Value) -> Answer {
         let claims = json!({
             "iss": self.provider.url, "sub": "ana", "aud": "vault", "nonce": parameter(url, "nonce"),
             "iat": now(), "exp": now() + 600, "auth_time": now(),
         });
         let tokens =
             json!({ "id_token": self.signer.sign(&with(claims, changes)), "access_token": "access" });
-        self.provider.answer("/token", Answer::Json(200, tokens));
+        Answer::Json(200, tokens)
     }
 
     /// Logs in with an ID token that has these changes.
@@ -177,6 +181,23 @@ async fn userinfo_replaces_no_claim_of_the_id_token() {
     assert_accepted(&setup.log_in(&root, json!({})).await);
     assert_refused(&setup.log_in(&root, json!({ "team": "red" })).await, "does not match");
     assert_refused(&setup.log_in(&root, json!({ "team": "blue", "sub": null })).await, "no subject");
+}
+
+#[tokio::test]
+async fn client_secret_is_sent_in_the_body_after_any_refusal() {
+    let cluster = Box::pin(one_node().ready()).await.unwrap();
+    let root = cluster.at(0).client();
+    let setup = Setup::new(&root, json!({})).await;
+    let error = |status, code: &str| Answer::Json(status, json!({ "error": code }));
+    for basic in [error(401, "access_denied"), error(400, "unauthorized_client"), error(200, "bad"), error(500, "")] {
+        let url = begin(&root, REDIRECT).await;
+        setup.provider.answer("/token", Answer::ByAuthorization(Box::new([basic, setup.tokens(&url, json!({}))])));
+        assert_accepted(&callback(&root, parameter(&url, "state"), "n").await);
+    }
+    let url = begin(&root, REDIRECT).await;
+    let errors = [error(400, "invalid_grant"), error(401, "invalid_client")];
+    setup.provider.answer("/token", Answer::ByAuthorization(Box::new(errors)));
+    assert_refused(&callback(&root, parameter(&url, "state"), "n").await, "invalid_grant");
 }
 
 #[tokio::test]

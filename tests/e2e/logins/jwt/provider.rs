@@ -113,6 +113,8 @@ pub enum Answer {
     Json(u16, Value),
     Redirect(String),
     Never,
+    /// The first answer for requests with the header `Authorization`, and the second for others.
+    ByAuthorization(Box<[Answer; 2]>),
 }
 
 #[derive(Default)]
@@ -177,13 +179,16 @@ async fn respond(
     body: String,
 ) -> Response {
     shared.lock().requests.push((uri.path().to_owned(), format!("{headers:?} {body}")));
-    let answer = shared.lock().answers.get(uri.path()).cloned();
+    let mut answer = shared.lock().answers.get(uri.path()).cloned();
+    if let Some(Answer::ByAuthorization(both)) = answer {
+        answer = Some(both[usize::from(!headers.contains_key("authorization"))].clone());
+    }
     match answer {
         Some(Answer::Json(status, body)) => {
             (StatusCode::from_u16(status).unwrap(), body.to_string()).into_response()
         }
         Some(Answer::Redirect(url)) => Redirect::temporary(&url).into_response(),
         Some(Answer::Never) => std::future::pending().await,
-        None => StatusCode::NOT_FOUND.into_response(),
+        None | Some(Answer::ByAuthorization(_)) => StatusCode::NOT_FOUND.into_response(),
     }
 }
