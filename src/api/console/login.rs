@@ -215,12 +215,6 @@ async fn end_oidc(request: &PageRequest, path: &str, nonce: &str, next: &str) ->
     continue_login(request, &request.call_public(Read, path, fields).await?["auth"], next).await
 }
 
-/// Converts the form of a provider with `response_mode=form_post` into a GET, which has the cookie.
-pub(super) async fn oidc_form_post(request: Arc<PageRequest>) -> PageResult {
-    let [state, code, error] = ["state", "code", "error"].map(|name| encode_parameter(request.field(name)));
-    redirect(&format!("{}?state={state}&code={code}&error={error}", request.head.uri.path()))
-}
-
 /// Begins the session of a login's token, or asks for its MFA codes.
 async fn continue_login(request: &PageRequest, auth: &Value, next: &str) -> PageResult {
     if auth["mfa_requirement"].is_object() {

@@ -109,7 +109,7 @@ fn routes() -> Router<Arc<Core>> {
         .route("/ui/login/mfa", post(handler(login::submit_codes)))
         .route("/ui/logout", post(handler(login::log_out)))
         // Roles name this address of Vault's console in `allowed_redirect_uris`.
-        .route("/ui/vault/{*path}", get(handler(login::oidc_callback)).post(handler(login::oidc_form_post)))
+        .route("/ui/vault/{*path}", get(handler(login::oidc_callback)))
         .route("/ui/cluster", get(handler(cluster::show)))
         .route("/ui/cluster/step-down", post(handler(cluster::step_down)))
         .route("/ui/cluster/snapshot", post(handler(cluster::download_snapshot)))
@@ -155,8 +155,7 @@ fn translate(core: &Core, head: &Parts, has_tls: bool) -> Result<VaultRequest, A
         Method::POST => Operation::Update,
         _ => return Err(ApiError::MethodNotAllowed),
     };
-    // An OIDC provider sends its form from another site. That request only gets a redirect.
-    if operation == Operation::Update && !head.uri.path().starts_with("/ui/vault/") {
+    if operation == Operation::Update {
         origin::check(head, has_tls)?;
     }
     let path = match head.uri.path() {

@@ -57,6 +57,7 @@ fn describe(name: &'static str) -> Description {
             route("login", &[Update], Access::Login, writes(login)),
             route("oidc/auth_url", &[Update], Access::Public, reads(oidc::auth_url)),
             route("oidc/callback", &[Read], Access::Login, writes(oidc::callback)),
+            route("oidc/callback", &[Update], Access::Public, reads(oidc::form_post)),
             route("oidc/poll", &[Update], Access::Login, writes(oidc::poll)),
             route("config", &[Read], Access::Token, reads(config::read)),
             route("config", &[Update], Access::Token, writes(config::write)).prepare(config::check),

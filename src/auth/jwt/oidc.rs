@@ -8,7 +8,7 @@ use base64::{
 };
 use bytes::Bytes;
 use http::{Uri, header};
-use keystead_client::transport::escape_query;
+use keystead_client::transport::{escape_path, escape_query};
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::Value;
@@ -37,6 +37,9 @@ const LOGIN_FAILED: &str = "Vault login failed.";
 const TOKEN_INVALID: &str = "Token verification failed.";
 /// The errors of a device login after which the client asks again.
 const PENDING: [&str; 2] = ["authorization_pending", "slow_down"];
+const FORM_POST: &str = "form_post";
+/// The console has its callback below this path, in place of `/v1/`.
+const CONSOLE_PREFIX: &str = "/ui/vault/";
 const DEFAULT_POLL_INTERVAL_S: u64 = 5;
 
 #[derive(Deserialize, JsonSchema)]
@@ -69,6 +72,13 @@ pub(super) struct CodeFields {
     nonce: Option<SecretString>,
 }
 
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(default)]
+pub(super) struct ErrorField {
+    /// The error code of the provider.
+    error: String,
+}
+
 /// Begins a login, and returns the URL for the browser. It stores nothing.
 pub(super) fn auth_url(
     request: &EngineRequest<'_>,
@@ -96,6 +106,11 @@ pub(super) fn auth_url(
     })?;
     let endpoint = endpoint.map_err(|refusal| refusal.report(request, &name))?;
 
+    // As in Vault, the provider posts the form of a console login to the API.
+    let redirect_uri = match provider.config.response_mode == FORM_POST {
+        true => redirect_uri.replacen(CONSOLE_PREFIX, "/v1/", 1),
+        false => redirect_uri,
+    };
     let grant = Grant::Redirect(redirect_uri.clone());
     let state = State::new(name, grant, client_nonce.expose(), request, view.now_ms());
     let challenge = URL_SAFE_NO_PAD.encode(Sha256::digest(state.verifier(request).expose()));
@@ -162,6 +177,38 @@ pub(super) fn callback(
     finish(fields, Some(code.code.unwrap_or_default()), request, view)
 }
 
+/// Receives the form of a provider, and returns a page that hands it on to the console.
+///
+/// Vault stores the code here, for the client that has begun the login. That client could be an attacker
+/// who has sent the link to a victim. So the code stays in the browser.
+pub(super) fn form_post(
+    request: &EngineRequest<'_>,
+    (fields, code, ErrorField { error }): (PollFields, CodeFields, ErrorField),
+    view: &mut MountView,
+) -> HandlerResult {
+    if load_provider(view)?.config.response_mode != FORM_POST {
+        return Err(ApiError::MethodNotAllowed);
+    }
+    let (state, code) = (fields.state.unwrap_or_default(), code.code.unwrap_or_default());
+    if State::open(state.expose(), request, view.now_ms()).is_none() {
+        return Err(unknown_state(request, ""));
+    }
+    let query = form(&[("state", state.expose()), ("code", code.expose()), ("error", &error)]);
+    let url = format!("{CONSOLE_PREFIX}{}?{}", escape_path(request.original.path.as_str()), query.as_str());
+    let url = url.replace('&', "&amp;").replace('"', "&quot;");
+    Ok(ResponseBody::Text {
+        content_type: "text/html; charset=utf-8".to_owned(),
+        body: format!(
+            "<!doctype html><title>Login</title><meta http-equiv=\"refresh\" content=\"0; url={url}\">\
+             <a href=\"{url}\">Continue</a>"
+        ),
+    })
+}
+
+fn unknown_state(request: &EngineRequest<'_>, role: &str) -> ApiError {
+    Refusal::new("state", "Expired or missing OAuth state.").prefixed(LOGIN_FAILED).report(request, role)
+}
+
 /// Ends a device login, if the user has confirmed it at the provider.
 pub(super) fn poll(request: &EngineRequest<'_>, fields: PollFields, view: &mut MountView) -> HandlerResult {
     finish(fields, None, request, view)
@@ -174,9 +221,7 @@ fn finish(
     view: &mut MountView,
 ) -> HandlerResult {
     let provider = load_provider(view)?;
-    let unknown = |name: &str| {
-        Refusal::new("state", "Expired or missing OAuth state.").prefixed(LOGIN_FAILED).report(request, name)
-    };
+    let unknown = |name: &str| unknown_state(request, name);
     let state = State::open(fields.state.unwrap_or_default().expose(), request, view.now_ms());
     let state = state.ok_or_else(|| unknown(""))?;
     if !state.belongs_to(fields.client_nonce.unwrap_or_default().expose(), request) {

@@ -26,15 +26,20 @@ impl Setup {
         let signer = Signer::new("ES256", "key");
         let provider = Provider::start(&[&signer]).await;
         post(root, "sys/auth/oidc", json!({ "type": "oidc" })).await;
-        let config = json!({
-            "oidc_discovery_url": provider.url, "oidc_client_id": "vault", "oidc_client_secret": "canary",
-            "default_role": "people",
-        });
-        post(root, "auth/oidc/config", config).await;
+        let setup = Self { signer, provider };
+        setup.configure(root, json!({})).await;
         let base =
             json!({ "user_claim": "sub", "allowed_redirect_uris": [REDIRECT, "https://app.example/cb"] });
         post(root, "auth/oidc/role/people", with(base, role)).await;
-        Self { signer, provider }
+        setup
+    }
+
+    async fn configure(&self, root: &Client, changes: Value) {
+        let config = json!({
+            "oidc_discovery_url": self.provider.url, "oidc_client_id": "vault", "oidc_client_secret": "canary",
+            "default_role": "people",
+        });
+        post(root, "auth/oidc/config", with(config, changes)).await;
     }
 
     /// Lets the provider answer with an ID token for the login with this URL.
@@ -198,6 +203,30 @@ async fn client_secret_is_sent_in_the_body_after_any_refusal() {
     let errors = [error(400, "invalid_grant"), error(401, "invalid_client")];
     setup.provider.answer("/token", Answer::ByAuthorization(Box::new(errors)));
     assert_refused(&callback(&root, parameter(&url, "state"), "n").await, "invalid_grant");
+}
+
+#[tokio::test]
+async fn posted_form_leads_the_browser_to_the_console() {
+    let cluster = Box::pin(one_node().ready()).await.unwrap();
+    let (root, console) = (cluster.at(0).client(), "https://vault.example/ui/vault/auth/oidc/oidc/callback");
+    let setup = Setup::new(&root, json!({ "allowed_redirect_uris": console })).await;
+    let browser = root.clone().without_token();
+    let post_form = async |state: &str| {
+        let body = format!("state={state}&code=%22%3E%3Cb%3E");
+        let headers = [("content-type", "application/x-www-form-urlencoded")];
+        browser.send("POST", "/v1/auth/oidc/oidc/callback", body.into(), &headers).await.unwrap()
+    };
+    assert_eq!(post_form("").await.status, 405);
+    setup.configure(&root, json!({ "oidc_response_mode": "form_post" })).await;
+    assert_refused(&post_form("forged").await, UNKNOWN_STATE);
+    let url = begin(&root, console).await;
+    assert!(parameter(&url, "redirect_uri").contains("%2Fv1%2Fauth%2F"), "{url}");
+    let state = parameter(&url, "state");
+    let page = post_form(state).await.ok().unwrap().text();
+    let target = format!("url=/ui/vault/auth/oidc/oidc/callback?state={state}&amp;code=%22%3E%3Cb%3E\"");
+    assert!(page.contains(&target), "{page}");
+    setup.grant(&url, json!({}));
+    assert_accepted(&callback(&browser, state, "n").await);
 }
 
 #[tokio::test]
