@@ -151,7 +151,8 @@ impl Claims {
 }
 
 const GROUPS_OVERAGE: &str = "; the provider left it out because the user has too many groups (group overage: \
-    Entra ID sends at most 200); let it send only the groups that are assigned to the application";
+    Entra ID sends at most 200); let it send only the groups that are assigned to the application, or, for OIDC \
+    logins, set provider=azure in provider_config";
 
 /// Returns by how many seconds the clock of the provider may differ from ours.
 pub(super) fn clock_skew_s(role: &Role) -> i64 {

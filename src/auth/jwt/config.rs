@@ -10,9 +10,9 @@ use crate::{
     framework::{EngineRequest, MountView},
     logical::{
         ApiError, HandlerResult, ResponseBody,
-        fields::{NoFields, Pairs},
+        fields::{NoFields, Pairs, parse_bool},
         json::into_object,
-        record::record,
+        record::{Record, record},
     },
     secret::SecretString,
     state::{Cacheable, Preparation},
@@ -35,11 +35,32 @@ pub(super) struct Config {
     pub algorithms: Vec<String>,
     pub bound_issuer: String,
     pub default_role: String,
-    /// Whether `provider_config` names the provider `azure`. It changes nothing.
-    is_azure: bool,
+    /// Whether `provider_config` names the provider `azure`.
+    pub is_azure: bool,
     namespace_in_state: bool,
 }
 record!(Config);
+
+/// The second version of the record.
+#[derive(Encode, Decode)]
+pub(super) struct StoredConfig {
+    pub config: Config,
+    /// `fetch_groups` of `provider_config`, if the client has sent it.
+    pub fetch_groups: Option<bool>,
+}
+
+impl Record for StoredConfig {
+    type Previous = Config;
+    const FEATURE_LEVEL: u32 = 4;
+
+    fn upgrade(config: Config) -> Self {
+        Self { config, fetch_groups: None }
+    }
+
+    fn downgrade(&self) -> Option<Config> {
+        self.fetch_groups.is_none().then(|| self.config.clone())
+    }
+}
 
 /// The address of a JSON Web Key Set.
 #[derive(Clone, Default, Encode, Decode, Deserialize, JsonSchema)]
@@ -81,7 +102,8 @@ pub(super) struct ConfigFields {
     bound_issuer: String,
     /// Role of the logins that name none.
     default_role: String,
-    /// Only provider=azure is accepted, and it has no effect.
+    /// With provider=azure, groups that are not in the ID token come from Microsoft Graph. With
+    /// fetch_groups=true in addition, they always do.
     provider_config: Pairs,
     /// It has no effect, because there are no namespaces.
     namespace_in_state: Option<bool>,
@@ -90,7 +112,7 @@ pub(super) struct ConfigFields {
 }
 
 impl ConfigFields {
-    fn into_config(self) -> Result<Config, ApiError> {
+    fn into_config(self) -> Result<StoredConfig, ApiError> {
         if let Some(problem) = self.problem() {
             return Err(ApiError::invalid(problem));
         }
@@ -98,7 +120,8 @@ impl ConfigFields {
             let message = format!("invalid jwt_supported_algs: unsupported signing algorithm {name:?}");
             return Err(ApiError::invalid(message));
         }
-        Ok(Config {
+        let fetch_groups = self.provider_config.0.get("fetch_groups").and_then(|text| parse_bool(text));
+        let config = Config {
             public_keys: self.jwt_validation_pubkeys,
             jwks: Jwks { jwks_url: self.jwks_url, jwks_ca_pem: self.jwks_ca_pem },
             jwks_pairs: self.jwks_pairs,
@@ -113,7 +136,8 @@ impl ConfigFields {
             default_role: self.default_role.to_lowercase(),
             is_azure: !self.provider_config.0.is_empty(),
             namespace_in_state: self.namespace_in_state.unwrap_or(true),
-        })
+        };
+        Ok(StoredConfig { config, fetch_groups })
     }
 
     fn problem(&self) -> Option<&'static str> {
@@ -138,8 +162,8 @@ impl ConfigFields {
             "'oidc_response_types' can only be 'code'; the implicit flow is not supported"
         } else if !matches!(self.oidc_response_mode.as_str(), "" | "query" | "form_post") {
             "invalid response_mode: it must be 'query' or 'form_post'"
-        } else if self.provider_config.0.iter().any(|(key, value)| key != "provider" || value != "azure") {
-            "invalid provider_config: it is not supported; let the provider send groups in the token or in userinfo"
+        } else if !is_supported_provider(&self.provider_config) {
+            "invalid provider_config: only provider=azure and its fetch_groups are supported; let the provider send groups in the token or in userinfo"
         } else if !self.unsupported_critical_cert_extensions.is_empty() {
             "'unsupported_critical_cert_extensions' is not supported"
         } else {
@@ -148,15 +172,23 @@ impl ConfigFields {
     }
 }
 
+fn is_supported_provider(Pairs(settings): &Pairs) -> bool {
+    settings.iter().all(|(key, value)| match key.as_str() {
+        "provider" => value == "azure",
+        "fetch_groups" => settings.contains_key("provider") && parse_bool(value).is_some(),
+        _ => false,
+    })
+}
+
 /// Prepares a write: checks the configuration, and that its servers answer with keys.
 pub(super) fn check(
     _: &EngineRequest<'_>,
     fields: ConfigFields,
     _: &mut MountView,
 ) -> Result<Preparation, ApiError> {
-    let config = fields.into_config()?;
-    let source = if config.discovery_url.is_empty() { "jwks URL" } else { "oidc discovery URL" };
-    let provider = Provider::parse(config)?;
+    let stored = fields.into_config()?;
+    let source = if stored.config.discovery_url.is_empty() { "jwks URL" } else { "oidc discovery URL" };
+    let provider = Provider::parse(stored)?;
     Ok(Preparation::new(async move {
         provider.check().await.map_err(|why| ApiError::invalid(format!("error checking {source}: {why}")))
     }))
@@ -169,10 +201,13 @@ pub(super) fn write(_: &EngineRequest<'_>, fields: ConfigFields, view: &mut Moun
 }
 
 pub(super) fn read(_: &EngineRequest<'_>, _: NoFields, view: &mut MountView) -> HandlerResult {
-    let config = view.get::<Config>(&["config"])?.ok_or(ApiError::NotFound)?;
+    let StoredConfig { config, fetch_groups } = view.get(&["config"])?.ok_or(ApiError::NotFound)?;
     let pair = |pair: &Jwks| json!({ "jwks_url": pair.jwks_url, "jwks_ca_pem": pair.jwks_ca_pem });
     let pairs: Vec<Value> = config.jwks_pairs.iter().map(pair).collect();
-    let provider_config = if config.is_azure { json!({ "provider": "azure" }) } else { json!({}) };
+    let mut provider_config = if config.is_azure { json!({ "provider": "azure" }) } else { json!({}) };
+    if let Some(fetch_groups) = fetch_groups {
+        provider_config["fetch_groups"] = fetch_groups.into();
+    }
     Ok(ResponseBody::data(into_object(json!({
         "jwt_validation_pubkeys": config.public_keys,
         "jwks_url": config.jwks.jwks_url,

@@ -6,6 +6,7 @@
 //! `config`, `provider` and `signature` (who must have signed it), `oidc` and `state` (the login at
 //! a provider).
 
+mod azure;
 mod claims;
 mod config;
 mod oidc;

@@ -16,7 +16,7 @@ use sha2::{Digest, Sha256};
 use zeroize::Zeroizing;
 
 use super::{
-    Refusal, accept, check_address,
+    Refusal, accept, azure, check_address,
     claims::{Claims, clock_skew_s},
     load_provider, load_role,
     provider::{Endpoints, KeysAndEndpoints, Provider, Source, json_object, unreachable},
@@ -260,8 +260,8 @@ fn finish(
     if outcome.is_some() {
         view.prepare(|_| Err(unknown(&name)))?;
     }
-    let answer =
-        call_provider(view, Some(Result::is_ok), |client| async move { client.redeem(&grant).await })?;
+    let groups_claim = role.groups_claim.clone();
+    let answer = call_provider(view, Some(Result::is_ok), |client| async move { client.redeem(&grant, &groups_claim).await })?;
     let now_ms = view.now_ms();
     let accepted = answer.and_then(|mut user| {
         let checked = check_id_token(&user.claims, nonce, &provider, role, now_ms);
@@ -388,7 +388,7 @@ impl Client {
     }
 
     /// Exchanges a code for tokens, and asks for the claims of their user.
-    async fn redeem(&self, grant: &str) -> Result<User, Refusal> {
+    async fn redeem(&self, grant: &str, groups_claim: &str) -> Result<User, Refusal> {
         let url = self.endpoint("token_endpoint", |all| &all.token_endpoint)?;
         let mut tokens = self.post(url, grant).await.map_err(|refusal| {
             if PENDING.contains(&refusal.message.as_str()) {
@@ -405,7 +405,8 @@ impl Client {
         let invalid = |refusal: Refusal| refusal.prefixed(TOKEN_INVALID);
         let token =
             SignedToken::parse(id_token.expose(), &self.provider.config.algorithms).map_err(invalid)?;
-        let claims = self.provider.verify(&token).await.map_err(invalid)?;
+        let mut claims = self.provider.verify(&token).await.map_err(invalid)?;
+        azure::add_groups(&mut claims, groups_claim, &access_token, &self.provider, &self.source().http).await?;
         let userinfo = self.userinfo(&access_token, claims.text("sub")).await;
         Ok(User { claims, userinfo })
     }

@@ -14,7 +14,7 @@ use serde_json::{Map, Value};
 use super::{
     Refusal,
     claims::Claims,
-    config::Config,
+    config::{Config, StoredConfig},
     signature::{Key, SignedToken},
 };
 use crate::{
@@ -35,6 +35,8 @@ const FETCH_BURST: u32 = 4;
 pub(super) struct Provider {
     pub budget: CallBudget,
     pub config: Config,
+    /// Whether groups come from Microsoft Graph even if the ID token has them.
+    pub always_fetches_groups: bool,
     static_keys: Vec<Key>,
     sources: Vec<Source>,
 }
@@ -80,9 +82,9 @@ pub(super) struct Endpoints {
 }
 
 impl Cacheable for Provider {
-    type Stored = Config;
+    type Stored = StoredConfig;
 
-    fn parse(config: Config) -> Result<Self, ApiError> {
+    fn parse(StoredConfig { config, fetch_groups }: StoredConfig) -> Result<Self, ApiError> {
         let static_keys = config.public_keys.iter().map(|pem| Key::from_pem(pem)).collect::<Option<Vec<_>>>();
         let static_keys = static_keys.ok_or_else(|| {
             ApiError::invalid("error parsing public key: data does not contain any valid public keys")
@@ -94,7 +96,7 @@ impl Cacheable for Provider {
         if !config.discovery_url.is_empty() {
             sources.push(Source::new(&config.discovery_url, &config.discovery_ca_pem, true));
         }
-        Ok(Self { budget: CallBudget::default(), config, static_keys, sources })
+        Ok(Self { budget: CallBudget::default(), config, always_fetches_groups: fetch_groups == Some(true), static_keys, sources })
     }
 }
 

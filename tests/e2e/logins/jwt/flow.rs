@@ -230,6 +230,26 @@ async fn posted_form_leads_the_browser_to_the_console() {
 }
 
 #[tokio::test]
+async fn groups_of_entra_id_come_from_their_source() {
+    let cluster = Box::pin(one_node().ready()).await.unwrap();
+    let root = cluster.at(0).client();
+    let setup = Setup::new(&root, json!({ "groups_claim": "groups", "bound_claims": { "groups": "dev" } })).await;
+    let source = json!({ "endpoint": format!("{}/graph", setup.provider.url) });
+    let overage = json!({ "_claim_names": { "groups": "a" }, "_claim_sources": { "a": source } });
+    assert_refused(&setup.log_in(&root, overage.clone()).await, "group overage");
+
+    let azure = json!({ "provider": "azure", "fetch_groups": false });
+    setup.configure(&root, json!({ "provider_config": azure })).await;
+    assert_eq!(root.call("GET", "auth/oidc/config", None).await.unwrap().data()["provider_config"], azure);
+    assert_accepted(&setup.log_in(&root, json!({ "groups": ["dev"] })).await);
+    assert_eq!(setup.provider.requests("/graph"), [""; 0]);
+    assert_refused(&setup.log_in(&root, overage.clone()).await, "no usable answer");
+    setup.provider.answer("/graph", Answer::Json(200, json!({ "value": ["ops", "dev"] })));
+    assert_accepted(&setup.log_in(&root, overage).await);
+    assert!(setup.provider.requests("/graph")[0].contains("Bearer access"));
+}
+
+#[tokio::test]
 async fn device_login_waits_for_the_user_and_works_once() {
     let cluster = Box::pin(one_node().ready()).await.unwrap();
     let root = cluster.at(0).client();
