@@ -17,14 +17,14 @@ use crate::common::{BINARY, ready_cluster, vault_program};
 const PATIENCE: Duration = Duration::from_secs(120);
 
 /// An API server with RBAC, and its etcd.
-struct Kubernetes {
+pub(super) struct Kubernetes {
     processes: Vec<Process>,
     directory: PathBuf,
-    url: String,
+    pub url: String,
 }
 
 impl Kubernetes {
-    async fn start(directory: &Path) -> Self {
+    pub async fn start(directory: &Path) -> Self {
         let [clients, peers, api] = [(); 3].map(|()| ports::free().unwrap());
         let key = rcgen::KeyPair::generate().unwrap();
         fs::write(directory.join("accounts.key"), key.serialize_pem()).unwrap();
@@ -65,17 +65,17 @@ impl Kubernetes {
         if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
     }
 
-    fn kubectl(&self, line: &str) -> String {
+    pub fn kubectl(&self, line: &str) -> String {
         self.try_kubectl(line).unwrap()
     }
 
     /// Creates a service account, and returns a token of it for the audience `vault`.
-    fn account(&self, namespace: &str, name: &str) -> String {
+    pub fn account(&self, namespace: &str, name: &str) -> String {
         self.kubectl(&format!("-n {namespace} create serviceaccount {name}"));
         self.kubectl(&format!("-n {namespace} create token {name} --audience=vault"))
     }
 
-    fn ca(&self) -> String {
+    pub fn ca(&self) -> String {
         fs::read_to_string(self.directory.join("apiserver.crt")).unwrap()
     }
 }

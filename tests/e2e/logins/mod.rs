@@ -8,4 +8,5 @@ mod jwt;
 mod kubernetes;
 mod ldap;
 mod mfa;
+mod terraform;
 mod userpass;

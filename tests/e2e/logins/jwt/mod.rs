@@ -2,7 +2,7 @@
 
 mod flow;
 mod provider;
-mod real;
+pub(super) mod real;
 mod tokens;
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};

@@ -49,6 +49,25 @@ async fn follow_guide(cluster: &Cluster, title: &str, values: &[(&str, &str)]) -
     process.log()
 }
 
+/// Starts `oidc-provider`, and returns it with its URL. Skips the test if it is not installed.
+pub(in crate::logins) async fn start_provider(
+    cluster: &Cluster,
+    callback_port: u16,
+) -> Option<(Process, String)> {
+    let Some(directory) = std::env::var_os("KEYSTEAD_TESTS_OIDC_PROVIDER") else {
+        skip("oidc-provider is not installed (install micromamba, then tests/run --all)");
+        return None;
+    };
+    let files = cluster.pki().issue("provider").unwrap();
+    let mut node = Command::new(Path::new(&directory).join("bin/node"));
+    node.current_dir(&directory).arg(format!("{SCRIPTS}/provider.mjs"));
+    node.args([ports::free().unwrap().port(), callback_port].map(|port| port.to_string()));
+    node.args([files.cert, files.key]);
+    let provider = start(cluster, "provider", node);
+    let url = printed_url(&provider).await;
+    Some((provider, url))
+}
+
 #[tokio::test]
 async fn recipe_for_a_ci_system_works() {
     let signer = Signer::new("RS256", "key");
@@ -65,19 +84,11 @@ async fn recipe_for_a_ci_system_works() {
 #[tokio::test]
 #[ignore = "tests/run --all: needs Node.js, oidc-provider and HashiCorp Vault"]
 async fn people_log_in_at_a_real_provider() {
-    let Some(directory) = std::env::var_os("KEYSTEAD_TESTS_OIDC_PROVIDER") else {
-        return skip("oidc-provider is not installed (install micromamba, then tests/run --all)");
-    };
     let Some(python) = venv_program("python") else { return };
     let cluster = ready_cluster().await;
-    let (root, files, ca) =
-        (cluster.at(0).client(), cluster.pki().issue("provider").unwrap(), cluster.pki().ca_file());
-    let (provider_port, port) = (ports::free().unwrap().port().to_string(), ports::free().unwrap().port());
-    let mut node = Command::new(Path::new(&directory).join("bin/node"));
-    node.current_dir(&directory).arg(format!("{SCRIPTS}/provider.mjs"));
-    node.args([provider_port, port.to_string()]).args([files.cert, files.key]);
-    let provider = start(&cluster, "provider", node);
-    let issuer = format!("{} oidc_discovery_ca_pem=@{}", printed_url(&provider).await, ca.display());
+    let (root, ca, port) = (cluster.at(0).client(), cluster.pki().ca_file(), ports::free().unwrap().port());
+    let Some((_provider, url)) = start_provider(&cluster, port).await else { return };
+    let issuer = format!("{url} oidc_discovery_ca_pem=@{}", ca.display());
     follow_guide(
         &cluster,
         "OIDC providers",
