@@ -92,7 +92,9 @@ impl Session {
         Self {
             token: SecretString::new(token.to_owned()),
             expires_ms: wall_ms() + MAX_SESSION_MS,
-            csrf_token: kept.cloned().unwrap_or_else(|| SecretString::new(format!("{}{suffix}", random_text().expose()))),
+            csrf_token: kept
+                .cloned()
+                .unwrap_or_else(|| SecretString::new(format!("{}{suffix}", random_text().expose()))),
             user: user.chars().take(MAX_NAME_CHARS).collect(),
             owns_token,
         }
@@ -149,7 +151,9 @@ mod tests {
 
     #[test]
     fn only_the_same_entity_keeps_the_csrf_token() {
-        for (first, second, is_kept) in [("a", "a", true), ("a", "b", false), ("a", "", false), ("", "", false)] {
+        for (first, second, is_kept) in
+            [("a", "a", true), ("a", "b", false), ("a", "", false), ("", "", false)]
+        {
             let previous = Session::new("hvs.one", "ana", first, true, None);
             let next = Session::new("hvs.two", "ana", second, true, Some(&previous));
             assert_eq!(next.csrf_token.ct_eq(previous.csrf_token.expose()), is_kept, "{first} {second}");

@@ -95,9 +95,11 @@ impl From<ApiError> for MinioError {
             | ApiError::Key(KeyErrorCode::Unavailable, _) => {
                 (Status::SERVICE_UNAVAILABLE, "ServiceUnavailable")
             }
-            ApiError::Invalid(_) | ApiError::Malformed | ApiError::Refused(_) | ApiError::Key(..) | ApiError::InvalidWithData(..) => {
-                (Status::BAD_REQUEST, "InvalidRequest")
-            }
+            ApiError::Invalid(_)
+            | ApiError::Malformed
+            | ApiError::Refused(_)
+            | ApiError::Key(..)
+            | ApiError::InvalidWithData(..) => (Status::BAD_REQUEST, "InvalidRequest"),
             ApiError::TooLarge(_) | ApiError::BodyTooLarge => (Status::BAD_REQUEST, "EntityTooLarge"),
             ApiError::RateLimited { .. } | ApiError::TooManyRequests(_) => {
                 (Status::TOO_MANY_REQUESTS, "TooManyRequests")

@@ -191,8 +191,7 @@ fn write_config(_request: &EngineRequest<'_>, fields: ConfigFields, view: &mut M
         }
     }
     config.disable_binding = fields.disable_binding.unwrap_or(config.disable_binding);
-    let sizes =
-        serde_json::json!({ "ocsp_cache_size": fields.ocsp_cache_size, "role_cache_size": fields.role_cache_size });
+    let sizes = serde_json::json!({ "ocsp_cache_size": fields.ocsp_cache_size, "role_cache_size": fields.role_cache_size });
     no_effect::change("config", sizes, view)?;
     view.put(&["config"], &config)?;
     Ok(ResponseBody::NoContent)

@@ -406,7 +406,8 @@ impl Client {
         let token =
             SignedToken::parse(id_token.expose(), &self.provider.config.algorithms).map_err(invalid)?;
         let mut claims = self.provider.verify(&token).await.map_err(invalid)?;
-        azure::add_groups(&mut claims, groups_claim, &access_token, &self.provider, &self.source().http).await?;
+        azure::add_groups(&mut claims, groups_claim, &access_token, &self.provider, &self.source().http)
+            .await?;
         let userinfo = self.userinfo(&access_token, claims.text("sub")).await;
         Ok(User { claims, userinfo })
     }
@@ -442,7 +443,9 @@ impl Client {
         };
         match self.send(url, body(form(&[("client_id", id), ("client_secret", secret)])), None).await? {
             // The provider wants the first way, so its first answer has the cause.
-            Err(second) if ["invalid_client", "invalid_request"].contains(&second.message.as_str()) => Err(first),
+            Err(second) if ["invalid_client", "invalid_request"].contains(&second.message.as_str()) => {
+                Err(first)
+            }
             outcome => outcome,
         }
     }

@@ -78,7 +78,9 @@ fn conflicting_aliases(to: &Entity, from: &Entity, mounts: &MountTable) -> Value
     let mut conflicts = Vec::new();
     for own in &to.aliases {
         let accessor = &own.mount_accessor;
-        let Some(other) = from.aliases.iter().find(|other| other.mount_accessor == *accessor) else { continue };
+        let Some(other) = from.aliases.iter().find(|other| other.mount_accessor == *accessor) else {
+            continue;
+        };
         let mount = mounts.auth_methods().find(|mount| mount.accessor == *accessor);
         conflicts.extend([(to, own), (from, other)].map(|(entity, alias)| {
             json!({

@@ -265,7 +265,8 @@ async fn merge_keeps_one_alias_for_each_mount() {
         merge["conflicting_alias_ids_to_keep"] = keep;
         refused(&root, "identity/entity/merge", merge.clone(), "conflicting mount accessors").await;
     }
-    let conflicts = root.call("POST", "identity/entity/merge", Some(&merge)).await.unwrap().json()["data"].take();
+    let conflicts =
+        root.call("POST", "identity/entity/merge", Some(&merge)).await.unwrap().json()["data"].take();
     assert_eq!(json!([conflicts[0]["alias"], conflicts[1]["entity_id"]]), json!(["other", second]));
     assert!(conflicts[0]["mount_path"].as_str().unwrap().starts_with("auth/"));
     merge["conflicting_alias_ids_to_keep"] = json!([own]);

@@ -194,9 +194,13 @@ async fn client_secret_is_sent_in_the_body_after_any_refusal() {
     let root = cluster.at(0).client();
     let setup = Setup::new(&root, json!({})).await;
     let error = |status, code: &str| Answer::Json(status, json!({ "error": code }));
-    for basic in [error(401, "access_denied"), error(400, "unauthorized_client"), error(200, "bad"), error(500, "")] {
+    for basic in
+        [error(401, "access_denied"), error(400, "unauthorized_client"), error(200, "bad"), error(500, "")]
+    {
         let url = begin(&root, REDIRECT).await;
-        setup.provider.answer("/token", Answer::ByAuthorization(Box::new([basic, setup.tokens(&url, json!({}))])));
+        setup
+            .provider
+            .answer("/token", Answer::ByAuthorization(Box::new([basic, setup.tokens(&url, json!({}))])));
         assert_accepted(&callback(&root, parameter(&url, "state"), "n").await);
     }
     let url = begin(&root, REDIRECT).await;
@@ -233,7 +237,8 @@ async fn posted_form_leads_the_browser_to_the_console() {
 async fn groups_of_entra_id_come_from_their_source() {
     let cluster = Box::pin(one_node().ready()).await.unwrap();
     let root = cluster.at(0).client();
-    let setup = Setup::new(&root, json!({ "groups_claim": "groups", "bound_claims": { "groups": "dev" } })).await;
+    let setup =
+        Setup::new(&root, json!({ "groups_claim": "groups", "bound_claims": { "groups": "dev" } })).await;
     let source = json!({ "endpoint": format!("{}/graph", setup.provider.url) });
     let overage = json!({ "_claim_names": { "groups": "a" }, "_claim_sources": { "a": source } });
     assert_refused(&setup.log_in(&root, overage.clone()).await, "group overage");
