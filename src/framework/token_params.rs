@@ -155,7 +155,7 @@ impl TokenParams {
     }
 
     /// Returns the value of a field with two names, and records whether the former one was used.
-    fn either<T>(&mut self, former_name: &str, current: Option<T>, former: Option<T>) -> Option<T> {
+    pub fn either<T>(&mut self, former_name: &str, current: Option<T>, former: Option<T>) -> Option<T> {
         if former.is_some() {
             self.mark_used(former_name);
         } else if current.is_some() {

@@ -19,23 +19,23 @@ pub enum ParamValue {
 }
 
 /// Fields of auth methods that have two names: the current one and the former one.
-pub const FORMER_NAMES: [(&str, &str); 5] = [
+pub const FORMER_NAMES: [(&str, &str); 6] = [
     ("token_ttl", "ttl"),
     ("token_max_ttl", "max_ttl"),
     ("token_policies", "policies"),
     ("token_period", "period"),
     ("token_bound_cidrs", "bound_cidrs"),
+    ("token_num_uses", "num_uses"),
 ];
 
 /// Other fields of `auth/` and `sys/` that have two names.
-const OTHER_NAMES: [(&str, &str); 7] = [
+const OTHER_NAMES: [(&str, &str); 6] = [
     ("policy", "rules"),
     ("token_ttl", "lease"),
     ("ttl", "lease"),
     ("type", "plugin_name"),
     ("token_explicit_max_ttl", "explicit_max_ttl"),
     ("secret_id_bound_cidrs", "bound_cidr_list"),
-    ("token_num_uses", "num_uses"),
 ];
 
 /// Fields of `identity/` that have two names.

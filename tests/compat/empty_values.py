@@ -14,6 +14,22 @@ from compare import Server
 
 # Patterns of "ENDPOINT FIELD CASE: WHAT". A pattern that matches no difference is an error.
 ACCEPTED = [
+    # Options that Keystead lacks or cannot enforce are refused, unless they are empty.
+    *(f"{field} {case}: write" for case in ("filled", "changed") for field in (
+        "*/r alias_metadata", "ldap/config password_policy", "ldap/config rotation_policy")),
+    *(f"{field} {case}: write" for case in ("filled", "changed", "text") for field in (
+        "cert/config enable_*", "cert/certs/r ocsp_enabled", "jwt/config unsupported_critical_cert_extensions",
+        "jwt/role/r max_age")),
+    # Vault refuses these empty values. Keystead keeps the old value, or uses the default.
+    *(f"{field} {case}: write" for case in ("new", "changed") for field in (
+        "approle/role/r role_id", "*/role/r bound_claims_type", "ldap/config tls_m??_version", "token/roles/r token_type")),
+    "cert/certs/r certificate changed: write",
+    "kubernetes/role/r alias_name_source changed: write",
+    # These settings have no effect, so each value is accepted.
+    "approle/role/r local_secret_ids *: write",
+    "cert/config ocsp_cache_size *: write",
+    # Vault does not enforce this restriction.
+    "token/roles/r token_no_default_policy filled: login",
 ]
 
 EMPTY = {"string": "", "integer": 0, "boolean": False, "array": [], "object": {}, "duration": 0}
@@ -86,6 +102,7 @@ def methods(work, ldap):
 
 class Client:
     def __init__(self, server):
+        self.mounted_for = None
         self.connection = http.client.HTTPConnection(server.address, timeout=60)
 
     def call(self, method, path, body=None):
@@ -101,13 +118,17 @@ class Client:
                 for schema in schemas.values() for name, field in schema.get("properties", {}).items()}
 
     def run(self, method, objects, login, path, writes):
-        """Writes the object at `path` in a new mount. Returns what a client sees afterwards, and the last error."""
+        """Writes a new object at `path`. Returns what a client sees afterwards, and the last error."""
         mount = "token" if method == "token" else "m"
-        self.call("DELETE", "auth/token/roles/r" if method == "token" else "sys/auth/m")
-        if method != "token":
+        # Only a new mount removes a configuration.
+        if method != "token" and (path == "config" or self.mounted_for != (method, path)):
+            self.mounted_for = (method, path)
+            self.call("DELETE", "sys/auth/m")
             self.call("POST", "sys/auth/m", {"type": method})
-        for other in objects.keys() - {path}:
-            self.call("POST", f"auth/{mount}/{other}", objects[other])
+            for other in objects.keys() - {path}:
+                self.call("POST", f"auth/m/{other}", objects[other])
+        else:
+            self.call("DELETE", f"auth/{mount}/{path}")
         for body in writes:
             status, answer = self.call("POST", f"auth/{mount}/{path}", objects[path] | body)
             if status >= 400:

@@ -261,7 +261,9 @@ fn finish(
         view.prepare(|_| Err(unknown(&name)))?;
     }
     let groups_claim = role.groups_claim.clone();
-    let answer = call_provider(view, Some(Result::is_ok), |client| async move { client.redeem(&grant, &groups_claim).await })?;
+    let answer = call_provider(view, Some(Result::is_ok), |client| async move {
+        client.redeem(&grant, &groups_claim).await
+    })?;
     let now_ms = view.now_ms();
     let accepted = answer.and_then(|mut user| {
         let checked = check_id_token(&user.claims, nonce, &provider, role, now_ms);

@@ -96,7 +96,13 @@ impl Cacheable for Provider {
         if !config.discovery_url.is_empty() {
             sources.push(Source::new(&config.discovery_url, &config.discovery_ca_pem, true));
         }
-        Ok(Self { budget: CallBudget::default(), config, always_fetches_groups: fetch_groups == Some(true), static_keys, sources })
+        Ok(Self {
+            budget: CallBudget::default(),
+            config,
+            always_fetches_groups: fetch_groups == Some(true),
+            static_keys,
+            sources,
+        })
     }
 }
 

@@ -122,7 +122,7 @@ impl Role {
         if fields.callback_mode.is_some() {
             self.uses_device_flow = choice("callback_mode", fields.callback_mode, "client", "device")?;
         }
-        token.token_num_uses = token.token_num_uses.or(fields.num_uses);
+        token.token_num_uses = self.token.either("num_uses", token.token_num_uses, fields.num_uses);
         self.token.change(token)?;
 
         for (name, sent, list) in [

@@ -194,7 +194,7 @@ pub fn write(
         },
         token: old.token,
     };
-    token.token_num_uses = token.token_num_uses.or(fields.num_uses);
+    token.token_num_uses = role.token.either("num_uses", token.token_num_uses, fields.num_uses);
     role.token.change(token)?;
     check_bounds(&role).map_err(ApiError::invalid)?;
     view.put(&[ROLES, name], &role)?;
