@@ -220,9 +220,6 @@ pub async fn document(api: &Api, path: &str) -> Result<Option<Fields>, RequestEr
     fields.retain(|name, _| {
         !matches!(name.as_str(), "name" | "counter") && !names.contains(&format!("token_{name}"))
     });
-    if fields.get("ocsp_enabled").is_none_or(is_default) {
-        fields.retain(|name, _| !name.starts_with("ocsp_"));
-    }
     Ok(Some(fields))
 }
 
