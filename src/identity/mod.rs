@@ -14,6 +14,7 @@
 //! - `epoch`: written by every change of a group, and when an auth mount is disabled or restored.
 //!   A transaction depends on this one record instead of all groups that it has read, and so does
 //!   a cached ACL.
+//! - `imported/<id>`: each id that was imported. It stays after the deletion of its object.
 //! - `mfa/`: the records of login MFA. See [`mfa`].
 //! - Indexes by name and by alias, which lead to an id. See [`store::Kind`].
 

@@ -243,6 +243,12 @@ impl<'a> Store<'a> {
         self.target(&kind.login_entry(mount_accessor, name))
     }
 
+    /// Records that an object with this id is imported. Returns whether that has happened before.
+    pub fn record_import(&mut self, id: &str) -> Result<bool, ApiError> {
+        let was_imported = self.get::<Marker>(&["imported", id])?.is_some();
+        self.put(&["imported", id], &Marker).map(|()| was_imported)
+    }
+
     /// Generates a name that is not in use, such as `entity_0a1b2c3d`.
     pub(super) fn unused_name(&mut self, kind: Kind) -> Result<String, ApiError> {
         loop {

@@ -7,8 +7,8 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::{
-    By, IdField, alias_json, alias_response, alias_summary, check_alias, check_metadata, list_ids, or_null,
-    respond,
+    By, IdField, ImportFields, alias_json, alias_response, alias_summary, check_alias, check_metadata,
+    list_ids, or_null, respond,
 };
 use crate::{
     framework::{Access, Also, EngineRequest, EngineRoute, MountView, reads, route, writes},
@@ -21,6 +21,7 @@ use crate::{
         time::rfc3339,
     },
     state::MountTable,
+    token::LoginAlias,
 };
 
 pub(super) fn routes() -> Vec<EngineRoute> {
@@ -32,6 +33,8 @@ pub(super) fn routes() -> Vec<EngineRoute> {
         route("entity-alias/id/{id}", &[Read], Access::Token, reads(read)),
         route("entity-alias/id/{id}", &[Update], Access::Token, writer(By::Id)),
         route("entity-alias/id/{id}", &[Delete], Access::Token, writes(delete)),
+        route("import/entity-alias", &[Update], Access::Sudo, writes(import))
+            .also(&[Also::NoDeny("entity-alias/id/<id>")]),
     ]
 }
 
@@ -48,6 +51,16 @@ struct AliasFields {
     entity_id: String,
     /// Names and values that describe the alias. Policy templates can use them.
     custom_metadata: Option<Pairs>,
+}
+
+/// What the latest login of an imported alias has stored.
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(default)]
+struct LoginFields {
+    /// Metadata from the latest login.
+    metadata: Option<Pairs>,
+    /// Ids of the external groups from the latest login. Those without an alias at this mount are ignored.
+    group_ids: Vec<String>,
 }
 
 /// Returns the alias with an id, and its entity.
@@ -68,7 +81,9 @@ fn write(
     let canonical_id = if canonical_id.is_empty() { entity_id } else { canonical_id };
     let (id, mounts) = (by.alias_id(request, id), view.mounts()?);
     let mut store = view.identity();
-    let found = if !id.is_empty() {
+    let found = if matches!(by, By::Import) {
+        find(&id, &mut store)?
+    } else if !id.is_empty() {
         Some(find(&id, &mut store)?.ok_or_else(|| ApiError::invalid("invalid alias ID provided"))?)
     } else if name.is_empty() || mount_accessor.is_empty() {
         return Err(ApiError::invalid("'id' or 'mount_accessor' and 'name' must be provided"));
@@ -80,6 +95,9 @@ fn write(
     };
     let (owner, old) = found.unzip();
     let mut alias = old.clone().unwrap_or_else(|| Alias::new("", "", store.now_ms()));
+    if matches!(by, By::Import) {
+        alias.id = id;
+    }
     alias.is_manual |= old.is_none();
     for (field, sent) in [(&mut alias.name, name), (&mut alias.mount_accessor, mount_accessor)] {
         if !sent.is_empty() {
@@ -128,6 +146,27 @@ fn write(
     entity.aliases.push(alias);
     store.save_entity(&mut entity)?;
     respond(answer)
+}
+
+fn import(
+    request: &EngineRequest<'_>,
+    (import, fields, login): (ImportFields, AliasFields, LoginFields),
+    view: &mut MountView,
+) -> HandlerResult {
+    let id = import.id.clone();
+    let exists = find(&id, &mut view.identity())?.is_some();
+    let checked = import.check(exists, &mut view.identity())?;
+    let response = write(By::Import, request, (checked, fields), view)?;
+    let mut store = view.identity();
+    let (entity, Alias { name, mount_accessor, .. }) = find(&id, &mut store)?.ok_or(ApiError::NotFound)?;
+    let mut groups = Vec::new();
+    for id in &login.group_ids {
+        let alias = store.without_dependency(|store| store.group(id))?.and_then(|group| group.alias);
+        groups.extend(alias.filter(|alias| alias.mount_accessor == mount_accessor).map(|alias| alias.name));
+    }
+    let metadata = login.metadata.map(|Pairs(sent)| sent).unwrap_or_default();
+    store.record_login(entity, &LoginAlias { mount_accessor, name, metadata }, &groups)?;
+    Ok(response)
 }
 
 /// Returns an alias as the read of its entity shows it.

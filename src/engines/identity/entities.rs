@@ -5,8 +5,8 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::{
-    By, CommonFields, IdField, LookupFields, alias_json, aliases, list_ids, list_names, object_routes,
-    or_null, respond,
+    By, CommonFields, IdField, ImportFields, LookupFields, alias_json, aliases, list_ids, list_names,
+    object_routes, or_null, respond,
 };
 use crate::{
     framework::{Access, Also, EngineRequest, EngineRoute, MountView, reads, route, writes},
@@ -34,7 +34,7 @@ pub(super) fn routes() -> Vec<EngineRoute> {
             .also(&[Also::NoDeny("entity/id/<entity_ids>")]),
         route("lookup/entity", &[Update], Access::Token, reads(lookup)).also(super::ENTITY_IN_BODY),
         // A chosen id gives the entity all that policies and other systems grant to this id.
-        route("import/entity", &[Update], Access::Sudo, writer(By::Import)).also(super::ENTITY_IN_BODY),
+        route("import/entity", &[Update], Access::Sudo, writes(import)).also(super::ENTITY_IN_BODY),
     ];
     routes.extend(object_routes("entity/id/{id}", "entity/name/*", read, write, delete));
     routes
@@ -77,6 +77,16 @@ fn write(
         true => respond(json!({ "aliases": null, "id": entity.id, "name": entity.name })),
         false => Ok(ResponseBody::Logical(Logical::default())),
     }
+}
+
+fn import(
+    request: &EngineRequest<'_>,
+    (import, common, disabled): (ImportFields, CommonFields, DisabledField),
+    view: &mut MountView,
+) -> HandlerResult {
+    let exists = view.identity().entity(&import.id)?.is_some();
+    let id = import.check(exists, &mut view.identity())?;
+    write(By::Import, request, (id, common, disabled), view)
 }
 
 fn read(by: By, request: &EngineRequest<'_>, view: &mut MountView) -> HandlerResult {

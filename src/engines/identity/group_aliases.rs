@@ -4,7 +4,9 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::{By, IdField, alias_json, alias_response, alias_summary, check_alias, list_ids, respond};
+use super::{
+    By, IdField, ImportFields, alias_json, alias_response, alias_summary, check_alias, list_ids, respond,
+};
 use crate::{
     framework::{Access, Also, EngineRequest, EngineRoute, MountView, reads, route, writes},
     identity::{Group, GroupAlias, Kind, Store},
@@ -28,6 +30,8 @@ pub(super) fn routes() -> Vec<EngineRoute> {
         route("group-alias/id/{id}", &[Read], Access::Token, reads(read)),
         route("group-alias/id/{id}", &[Update], Access::Token, writer(By::Id)),
         route("group-alias/id/{id}", &[Delete], Access::Token, writes(delete)),
+        route("import/group-alias", &[Update], Access::Sudo, writes(import))
+            .also(&[Also::NoDeny("group-alias/id/<id>")]),
     ]
 }
 
@@ -58,7 +62,7 @@ fn write(
     let (id, mounts, now_ms) = (by.alias_id(request, id), view.mounts()?, view.now_ms());
     let mut store = view.identity();
     let owner = find(&id, &mut store)?;
-    if owner.is_none() && !id.is_empty() {
+    if owner.is_none() && !id.is_empty() && !matches!(by, By::Import) {
         return Err(ApiError::invalid("invalid group alias ID"));
     }
     if name.is_empty() {
@@ -73,7 +77,8 @@ fn write(
         return Err(ApiError::invalid("combination of mount and group alias name is already in use"));
     }
     let old = owner.as_ref().and_then(|owner| owner.alias.as_ref());
-    let (id, created_ms) = old.map_or_else(|| (uuid::random(), now_ms), |old| (id, old.created_ms));
+    let created_ms = old.map_or(now_ms, |old| old.created_ms);
+    let id = if id.is_empty() { uuid::random() } else { id };
     let mut group = match owner {
         Some(owner) if canonical_id.is_empty() || canonical_id == owner.id => owner,
         None if canonical_id.is_empty() => Group::new(true, now_ms),
@@ -93,6 +98,16 @@ fn write(
     group.alias = Some(GroupAlias { id, name, mount_accessor, created_ms, updated_ms: now_ms });
     store.save_group(&mut group)?;
     respond(answer)
+}
+
+fn import(
+    request: &EngineRequest<'_>,
+    (import, fields): (ImportFields, GroupAliasFields),
+    view: &mut MountView,
+) -> HandlerResult {
+    let exists = find(&import.id, &mut view.identity())?.is_some();
+    let id = import.check(exists, &mut view.identity())?;
+    write(By::Import, request, (id, fields), view)
 }
 
 /// Returns the alias of a group as the read of the group shows it.

@@ -5,8 +5,8 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::{
-    By, CommonFields, IdField, LookupFields, alias_json, group_aliases, list_ids, list_names, object_routes,
-    or_null, respond,
+    By, CommonFields, IdField, ImportFields, LookupFields, alias_json, group_aliases, list_ids, list_names,
+    object_routes, or_null, respond,
 };
 use crate::{
     framework::{Access, EngineRequest, EngineRoute, MountView, reads, route, writes},
@@ -28,7 +28,7 @@ pub(super) fn routes() -> Vec<EngineRoute> {
         route("group/id", &[List], Access::Token, reads(list)),
         route("group/name", &[List], Access::Token, names),
         route("lookup/group", &[Update], Access::Token, reads(lookup)).also(super::GROUP_IN_BODY),
-        route("import/group", &[Update], Access::Sudo, writer(By::Import)).also(super::GROUP_IN_BODY),
+        route("import/group", &[Update], Access::Sudo, writes(import)).also(super::GROUP_IN_BODY),
     ];
     routes.extend(object_routes("group/id/{id}", "group/name/*", read, write, delete));
     routes
@@ -88,6 +88,16 @@ fn write(
     }
     store.save_group(&mut group)?;
     if is_new { respond(json!({ "id": group.id, "name": group.name })) } else { Ok(ResponseBody::NoContent) }
+}
+
+fn import(
+    request: &EngineRequest<'_>,
+    (import, common, fields): (ImportFields, CommonFields, GroupFields),
+    view: &mut MountView,
+) -> HandlerResult {
+    let exists = view.identity().group(&import.id)?.is_some();
+    let id = import.check(exists, &mut view.identity())?;
+    write(By::Import, request, (id, common, fields), view)
 }
 
 fn read(by: By, request: &EngineRequest<'_>, view: &mut MountView) -> HandlerResult {

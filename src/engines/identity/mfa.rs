@@ -8,7 +8,7 @@ use serde_json::{Map, Value, json};
 
 use super::respond;
 use crate::{
-    framework::{Access, EngineRequest, EngineRoute, MountView, mfa, reads, route, writes},
+    framework::{Access, Also, EngineRequest, EngineRoute, MountView, mfa, reads, route, writes},
     identity::{Enforcement, MfaConfig, MfaMethod, TotpSecret, TotpSettings},
     logical::{
         ApiError, HandlerResult,
@@ -35,6 +35,8 @@ pub(super) fn routes() -> Vec<EngineRoute> {
         route("mfa/method/totp/{method_id}", &[Read], token, reads(read_method)),
         route("mfa/method/totp/{method_id}", &[Update], token, writes(update_method)),
         route("mfa/method/totp/{method_id}", &[Delete], token, writes(delete_method)),
+        route("import/mfa-method", &[Update], Access::Sudo, writes(import_method))
+            .also(&[Also::NoDeny("mfa/method/totp/<method_id>")]),
         route("mfa/login-enforcement", &[List], token, reads(list_enforcements)),
         route("mfa/login-enforcement/{name}", &[Read], token, reads(read_enforcement)),
         route("mfa/login-enforcement/{name}", &[Update], token, writes(write_enforcement)),
@@ -207,6 +209,21 @@ fn write_method(
 
 fn update_method(request: &EngineRequest<'_>, fields: MethodFields, view: &mut MountView) -> HandlerResult {
     save_method(request.param("method_id"), fields, view)
+}
+
+/// Creates or replaces the TOTP method with a given id.
+fn import_method(
+    _: &EngineRequest<'_>,
+    (MethodIdField { method_id }, fields): (MethodIdField, MethodFields),
+    view: &mut MountView,
+) -> HandlerResult {
+    require(uuid::parse(&method_id).is_some(), "method_id must be a UUID in lower case")?;
+    let (method, mut config) = (fields.into_method()?, load_config(view)?);
+    config.methods.remove(&method_id);
+    let is_free = method.name.is_empty() || config.methods.values().all(|other| other.name != method.name);
+    require(is_free, "another MFA method has this method_name")?;
+    config.methods.insert(method_id, method);
+    save_config(&config, view)
 }
 
 /// Replaces the method `id`. Without an id, replaces the one with the same name, or creates one.

@@ -114,6 +114,32 @@ struct IdField {
     id: String,
 }
 
+/// The fields of an import, which creates or changes the object with a given id.
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(default)]
+struct ImportFields {
+    /// Id of the object, a UUID in lower case.
+    id: String,
+    /// Whether an object is created again that was imported and then deleted. The tokens of such an
+    /// entity are accepted again.
+    recreate: bool,
+}
+
+impl ImportFields {
+    /// Checks that the id may be imported, and returns it. `exists` says whether an object has it.
+    fn check(self, exists: bool, store: &mut Store<'_>) -> Result<IdField, ApiError> {
+        if uuid::parse(&self.id).is_none() {
+            return Err(ApiError::invalid("id must be a UUID in lower case"));
+        }
+        if store.record_import(&self.id)? && !exists && !self.recreate {
+            return Err(ApiError::invalid(
+                "this id was imported and then deleted; set recreate to import it again",
+            ));
+        }
+        Ok(IdField { id: self.id })
+    }
+}
+
 /// The fields that entities and groups both have.
 #[derive(Default, Deserialize, JsonSchema)]
 #[serde(default)]
@@ -154,9 +180,6 @@ impl By {
             Self::Name => store.id_by_name(kind, request.param("path")),
             Self::Fields | Self::Import => {
                 let (IdField { id }, common): (IdField, CommonFields) = request.original.fields()?;
-                if matches!(self, Self::Import) && uuid::parse(&id).is_none() {
-                    return Err(ApiError::invalid("id must be a UUID in lower case"));
-                }
                 if id.is_empty() { store.id_by_name(kind, &common.name) } else { Ok(Some(id)) }
             }
         }
@@ -264,7 +287,7 @@ fn check_metadata(metadata: &BTreeMap<String, String>) -> Result<(), ApiError> {
 
 /// Checks the name and the mount of a new or changed alias.
 fn check_alias(name: &str, mount_accessor: &str, mounts: &MountTable) -> Result<(), ApiError> {
-    if name.len() > MAX_ALIAS_BYTES {
+    if name.is_empty() || name.len() > MAX_ALIAS_BYTES {
         return Err(ApiError::invalid("the name of an alias must have 1 to 4096 bytes"));
     }
     match mounts.auth_methods().any(|mount| mount.accessor == mount_accessor) {

@@ -79,7 +79,7 @@ impl Migration<'_, '_> {
     }
 
     /// Calls `check` for each selected item of a folder, and counts the results in a new row.
-    async fn check_folder(
+    pub async fn check_folder(
         &self,
         kind: &'static str,
         folder: &str,

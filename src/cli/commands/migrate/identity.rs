@@ -1,4 +1,4 @@
-//! Copies entities, groups and their aliases, and the settings of identity tokens.
+//! Copies entities, groups, and the settings of identity tokens.
 //!
 //! Entities and groups keep their ids. A mount gets another accessor in the target, so aliases and
 //! templates are translated.
@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 
 use super::{
     Change, CopyResult, MISSING, Migration,
+    aliases::aliases,
     documents::{Fields, describe_differences, differences, document, is_default, object, text},
     only_in_target,
 };
@@ -16,14 +17,39 @@ use crate::cli::RequestError;
 
 const ENTITIES: &str = "identity/entity/id/";
 const GROUPS: &str = "identity/group/id/";
-const ENFORCEMENTS: &str = "identity/mfa/login-enforcement/";
+
+/// The fields of entities and groups that are copied, follow from copied ones, or only record history.
+/// `merged_entity_ids` matters only for tokens, which are not copied.
+const KNOWN_FIELDS: [&str; 19] = [
+    "id",
+    "name",
+    "metadata",
+    "policies",
+    "disabled",
+    "type",
+    "alias",
+    "aliases",
+    "member_entity_ids",
+    "member_group_ids",
+    "parent_group_ids",
+    "group_ids",
+    "direct_group_ids",
+    "inherited_group_ids",
+    "merged_entity_ids",
+    "creation_time",
+    "last_update_time",
+    "modify_index",
+    "namespace_id",
+];
 
 /// An auth method of the source.
 pub struct SourceMount {
     /// Its path, such as `auth/ldap/`.
-    path: String,
+    pub path: String,
+    /// Its type, such as `ldap`.
+    pub kind: String,
     /// The accessor of the target's mount with the same path and type.
-    target_accessor: Option<String>,
+    pub target_accessor: Option<String>,
 }
 
 impl Migration<'_, '_> {
@@ -36,14 +62,19 @@ impl Migration<'_, '_> {
             let target_accessor = same.map(|same| text(same, "accessor").to_owned());
             (
                 text(mount, "accessor").to_owned(),
-                SourceMount { path: format!("auth/{path}"), target_accessor },
+                SourceMount {
+                    path: format!("auth/{path}"),
+                    kind: text(mount, "type").to_owned(),
+                    target_accessor,
+                },
             )
         });
         self.accessors.replace(mounts.filter(|(accessor, _)| !accessor.is_empty()).collect());
         Ok(())
     }
 
-    fn target_accessor(&self, accessor: &str) -> Option<String> {
+    /// Returns the accessor that an auth method of the source has in the target.
+    pub fn target_accessor(&self, accessor: &str) -> Option<String> {
         self.accessors.borrow().get(accessor)?.target_accessor.clone()
     }
 
@@ -58,13 +89,7 @@ impl Migration<'_, '_> {
 
     fn replace_accessors(&self, path: &str, content: &mut String) {
         let template = |accessor: &str| format!("identity.entity.aliases.{accessor}.");
-        for (accessor, SourceMount { path: mount, target_accessor }) in self.accessors.borrow().iter() {
-            if content.contains(&format!("{}id", template(accessor))) {
-                self.report(
-                    path,
-                    format!("it uses the ids of the aliases of {mount}, which differ in the target"),
-                );
-            }
+        for (accessor, SourceMount { path: mount, target_accessor, .. }) in self.accessors.borrow().iter() {
             if let Some(new) = target_accessor {
                 *content = content.replace(&template(accessor), &template(new));
             }
@@ -80,10 +105,19 @@ impl Migration<'_, '_> {
 
     /// Copies entities, groups, and the settings of identity tokens.
     pub async fn copy_identities(&self) -> Result<(), RequestError> {
+        self.groups.borrow_mut().clear();
+        // An alias needs its external groups, and an internal group needs its entities.
+        let (row, mut internal) = (self.add_row("groups", GROUPS), Vec::new());
+        for id in self.groups_in_order().await? {
+            if self.groups.borrow().get(&id).is_some_and(|group| group["type"] == "external") {
+                self.count(row, &format!("{GROUPS}{id}"), self.copy_identity("group", &id)).await?;
+            } else {
+                internal.push(id);
+            }
+        }
         let entity = |id: String| async move { self.copy_identity("entity", &id).await };
         self.copy_keys("entities", ENTITIES, "", entity).await?;
-        let row = self.add_row("groups", GROUPS);
-        for id in self.groups_in_order().await? {
+        for id in internal {
             self.count(row, &format!("{GROUPS}{id}"), self.copy_identity("group", &id)).await?;
         }
         let config = "identity/oidc/config";
@@ -101,12 +135,25 @@ impl Migration<'_, '_> {
         Ok(())
     }
 
+    /// Returns a group of the source without its entities. Null if there is none.
+    pub async fn source_group(&self, id: &str) -> Result<Value, RequestError> {
+        if let Some(group) = self.groups.borrow().get(id) {
+            return Ok(group.clone());
+        }
+        let mut group = self.source.read(&format!("{GROUPS}{id}")).await?;
+        if let Some(fields) = &mut group {
+            fields.remove("member_entity_ids");
+        }
+        Ok(self.groups.borrow_mut().entry(id.to_owned()).or_insert(group.into()).clone())
+    }
+
     /// Returns the ids of the selected groups, each after those of its member groups.
     async fn groups_in_order(&self) -> Result<Vec<String>, RequestError> {
         let mut waiting = BTreeMap::new();
         for path in self.selected_items(GROUPS).await? {
-            let group = Value::from(self.or_report(&path, self.source.read(&path)).await?.flatten());
-            waiting.insert(path[GROUPS.len()..].to_owned(), names(&group["member_group_ids"]));
+            let id = &path[GROUPS.len()..];
+            let group = self.or_report(&path, self.source_group(id)).await?.unwrap_or_default();
+            waiting.insert(id.to_owned(), names(&group["member_group_ids"]));
         }
         let mut ordered = Vec::new();
         loop {
@@ -127,11 +174,13 @@ impl Migration<'_, '_> {
         let path = format!("identity/{kind}/id/{id}");
         let target = Value::from(self.target.read(&path).await?);
         let Some(source) = self.source.read(&path).await?.map(Value::from) else {
-            // Every first login at the target creates an entity, which grants nothing.
-            let grants =
-                kind == "group" || !is_default(&target["policies"]) || !is_default(&target["metadata"]);
-            return Ok(only_in_target(!target.is_null() && grants));
+            if is_from_login(&target) {
+                self.note(ENTITIES, "logins have created entities that only the target has");
+                return Ok(CopyResult::Unchanged);
+            }
+            return Ok(only_in_target(!target.is_null()));
         };
+        self.report_unknown(&path, &source, &KNOWN_FIELDS);
         let mut fields = writable(&source);
         let differing = differences(&fields, &writable(&target));
         let mut result = CopyResult::Unchanged;
@@ -141,99 +190,29 @@ impl Migration<'_, '_> {
                 false => Change::Replace(describe_differences(&differing)),
             };
             fields.insert("id".to_owned(), id.into());
-            let (import, body) = (format!("identity/import/{kind}"), Value::from(fields));
-            result = self.apply(&path, change, self.target.write(&import, &body)).await?;
+            let import = self.import(kind, fields.into(), self.force && self.selection.names(&path));
+            result = self.apply(&path, change, import).await?;
             if matches!(result, CopyResult::Failed(_)) {
                 return Ok(result);
             }
         }
-        Ok(match (result, self.copy_aliases(kind, id, &source, &target).await?) {
+        Ok(match (result, Box::pin(self.copy_aliases(kind, id, &source, &target)).await?) {
             (CopyResult::Unchanged, of_aliases) => of_aliases,
             (result, CopyResult::Unchanged | CopyResult::Copied) => result,
             (_, of_aliases) => of_aliases,
         })
     }
 
-    /// Copies the aliases of an entity or group.
-    ///
-    /// No message has the name of an alias: for AppRole it is the role ID, which can be a credential.
-    async fn copy_aliases(
-        &self,
-        kind: &str,
-        id: &str,
-        source: &Value,
-        target: &Value,
-    ) -> Result<CopyResult, RequestError> {
-        let mut wanted = Vec::new();
-        for alias in aliases(source) {
-            let Some(accessor) = self.target_accessor(text(alias, "mount_accessor")) else {
-                // An alias can outlive its mount. No client can use it then.
-                if let Some(mount) = self.accessors.borrow().get(text(alias, "mount_accessor")) {
-                    let reason =
-                        format!("the aliases of {} are not copied: the target lacks this mount", mount.path);
-                    self.report(&format!("identity/{kind}-alias/"), reason);
-                }
-                continue;
-            };
-            let mut body = json!({ "canonical_id": id, "name": alias["name"], "mount_accessor": accessor });
-            if !is_default(&alias["custom_metadata"]) {
-                body["custom_metadata"] = alias["custom_metadata"].clone();
-            }
-            wanted.push(body);
+    /// Writes an object with its id. With `recreate`, also one that was deleted in the target.
+    pub async fn import(&self, kind: &str, mut body: Value, recreate: bool) -> Result<(), RequestError> {
+        body["recreate"] = recreate.into();
+        match self.target.write(&format!("identity/import/{kind}"), &body).await {
+            Err(error) if error.cause().contains("set recreate") => Err(RequestError::Unreadable(format!(
+                "the {kind} was deleted in the target; delete it in the source, too, or name this item with -force \
+                 and -path, which gives its clients and their old tokens access again"
+            ))),
+            written => written,
         }
-        let mut others = aliases(target);
-        let missing: Vec<&Value> =
-            wanted.iter().filter(|alias| !others.iter().any(|other| is_same_alias(alias, other))).collect();
-        others.retain(|other| !wanted.iter().any(|alias| is_same_alias(alias, other)));
-        if missing.is_empty() && others.is_empty() {
-            return Ok(CopyResult::Unchanged);
-        }
-        let mut change = match others.is_empty() {
-            true => Change::Add("the target lacks an alias"),
-            false => Change::Replace("the target has other aliases".to_owned()),
-        };
-        for alias in &missing {
-            let query =
-                json!({ "alias_name": alias["name"], "alias_mount_accessor": alias["mount_accessor"] });
-            let owner = Value::from(self.target.post(&format!("identity/lookup/{kind}"), &query).await?);
-            if let Some(owner) = owner["id"].as_str().filter(|owner| *owner != id) {
-                change = Change::Replace(format!("in the target, an alias belongs to the {kind} {owner}"));
-            }
-        }
-        let write = async {
-            for other in &others {
-                self.target.delete(&format!("identity/{kind}-alias/id/{}", text(other, "id"))).await?;
-            }
-            for alias in &missing {
-                self.target.write(&format!("identity/{kind}-alias"), alias).await?;
-            }
-            Ok::<_, RequestError>(())
-        };
-        self.apply(&format!("identity/{kind}/id/{id}"), change, write).await
-    }
-
-    /// Reports each login enforcement, unless the target has one of its name for all of its clients.
-    pub async fn report_mfa(&self) -> Result<(), RequestError> {
-        for name in self.source.list(ENFORCEMENTS).await? {
-            let path = format!("{ENFORCEMENTS}{name}");
-            let source = Value::from(self.source.read(&path).await?);
-            let target = Value::from(self.target.read(&path).await?);
-            let accessors = names(&source["auth_method_accessors"]);
-            let accessors: BTreeSet<_> =
-                accessors.iter().filter_map(|old| self.target_accessor(old)).collect();
-            let is_covered = accessors.is_subset(&names(&target["auth_method_accessors"]))
-                && ["auth_method_types", "identity_entity_ids", "identity_group_ids"]
-                    .into_iter()
-                    .all(|field| names(&source[field]).is_subset(&names(&target[field])));
-            if target.is_null() || !is_covered {
-                self.report(
-                    &path,
-                    "login MFA is not copied, so these clients would log in without it; create an enforcement \
-                     with this name for them in the target, and let them enrol again",
-                );
-            }
-        }
-        Ok(())
     }
 
     /// Reports the clients of the OIDC provider.
@@ -252,7 +231,7 @@ impl Migration<'_, '_> {
 }
 
 /// Returns the texts in a list. Empty for other values.
-fn names(list: &Value) -> BTreeSet<String> {
+pub fn names(list: &Value) -> BTreeSet<String> {
     list.as_array().into_iter().flatten().filter_map(Value::as_str).map(str::to_owned).collect()
 }
 
@@ -275,14 +254,10 @@ fn writable(read: &Value) -> Fields {
     object(&fields)
 }
 
-/// Returns the aliases of an entity, or that of a group.
-fn aliases(read: &Value) -> Vec<&Value> {
-    let of_group = Some(&read["alias"]).filter(|alias| !is_default(alias));
-    read["aliases"].as_array().into_iter().flatten().chain(of_group).collect()
-}
-
-fn is_same_alias(a: &Value, b: &Value) -> bool {
-    a["mount_accessor"] == b["mount_accessor"]
-        && text(a, "name").to_lowercase() == text(b, "name").to_lowercase()
-        && object(&a["custom_metadata"]) == object(&b["custom_metadata"])
+/// Whether an entity of the target is as a first login has created it, so that it grants nothing.
+fn is_from_login(entity: &Value) -> bool {
+    // An alias that was imported, or that an operator has created, has at least empty `custom_metadata`.
+    matches!(aliases(entity)[..], [alias] if alias["custom_metadata"].is_null())
+        && text(entity, "name").starts_with("entity_")
+        && ["policies", "metadata", "merged_entity_ids"].iter().all(|name| is_default(&entity[*name]))
 }

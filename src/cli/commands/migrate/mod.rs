@@ -6,21 +6,27 @@
 //! [`Pass`] over the same items, which only compares. Every write goes through
 //! [`Migration::apply`], which decides whether the flags permit it.
 //!
+//! Each field that is read from the source is copied and compared, or is reported. The code lists
+//! only the exceptions, such as creation times, so a new field of Vault is never lost in silence.
+//!
 //! - [`api`] sends requests to one of the two servers.
 //! - [`kv`] copies the secrets of KV version 1 and 2.
 //! - [`transit`] copies keys, and [`round_trip`] proves them.
 //! - [`mounts`] copies secrets engines and auth methods with their settings.
 //! - [`documents`] copies policies, roles and quotas.
-//! - [`identity`] copies entities and groups, and [`logins`] the methods that ask other servers.
+//! - [`identity`] copies entities and groups, [`aliases`] their aliases, and [`mfa`] login MFA.
+//! - [`logins`] copies the methods that ask other servers.
 //! - [`uncopied`] reports restrictions of the source that this command does not copy.
 //! - [`selection`] has the paths of `-path`.
 //! - [`report`] counts what was copied and lists what was not.
 
+mod aliases;
 mod api;
 mod documents;
 mod identity;
 mod kv;
 mod logins;
+mod mfa;
 mod mounts;
 mod report;
 mod round_trip;
@@ -34,6 +40,7 @@ use std::future::Future;
 
 use futures_util::{Stream, TryStreamExt as _, stream};
 use keystead_tls::ClientTls;
+use serde_json::Value;
 use zeroize::Zeroizing;
 
 use super::operator::raft::snapshot::ProgressDisplay;
@@ -167,6 +174,8 @@ struct Migration<'a, 'u> {
     pass: Cell<Pass>,
     /// The auth methods of the source, by their accessors.
     accessors: RefCell<BTreeMap<String, identity::SourceMount>>,
+    /// The groups of the source that this pass has read, without their entities, by their ids.
+    groups: RefCell<BTreeMap<String, Value>>,
     has_written: Cell<bool>,
     report: RefCell<Report>,
     display: RefCell<(&'a mut Ui<'u>, ProgressDisplay)>,
@@ -197,6 +206,7 @@ fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
         selection,
         pass: Cell::new(if is_dry_run { Pass::DryRun } else { Pass::Copy }),
         accessors: RefCell::default(),
+        groups: RefCell::default(),
         has_written: Cell::new(false),
         report: RefCell::default(),
         display: RefCell::new((&mut *invocation.ui, ProgressDisplay::new("Checked"))),
@@ -338,6 +348,7 @@ impl Migration<'_, '_> {
         self.copy_policies().await?;
         self.copy_secrets_engines().await?;
         Box::pin(self.copy_identities()).await?;
+        Box::pin(self.copy_mfa()).await?;
         for (kind, mount) in methods {
             Box::pin(self.copy_roles(&kind, &mount)).await?;
         }
@@ -406,6 +417,20 @@ impl Migration<'_, '_> {
     /// Reports an item that this command cannot copy, so that the operator has to create it.
     fn report(&self, path: &str, reason: impl Into<String>) {
         self.report.borrow_mut().add_to_do(path, reason.into());
+    }
+
+    /// Adds a remark that needs no action to the report.
+    fn note(&self, path: &str, text: impl Into<String>) {
+        self.report.borrow_mut().add_note(path, text.into());
+    }
+
+    /// Reports each field of an object of the source that has a value and is not in `known`.
+    fn report_unknown(&self, path: &str, object: &Value, known: &[&str]) {
+        for (name, value) in object.as_object().into_iter().flatten() {
+            if !known.contains(&name.as_str()) && !documents::is_default(value) {
+                self.report(path, format!("the field {name} is not copied; check whether clients need it"));
+            }
+        }
     }
 
     /// Waits for a read. If a server refuses it, reports `path` and returns `None`.

@@ -79,7 +79,10 @@ impl Migration<'_, '_> {
             return self.add_versions(&key, "the source has newer versions").await;
         }
         if latest(&target) > latest(&key.fields) {
-            self.note(&key, "only the target has the latest version; do not rotate the key in the source");
+            self.note(
+                &key.path,
+                "only the target has the latest version; do not rotate the key in the source",
+            );
         }
         self.copy_key_settings(&key, &target).await
     }
@@ -107,7 +110,7 @@ impl Migration<'_, '_> {
         }
         if difference == MISSING && key.has_both_switches() {
             self.note(
-                key,
+                &key.path,
                 "exportable and allow_plaintext_backup are off in the target; set them if clients need them",
             );
         }
@@ -162,8 +165,8 @@ impl Migration<'_, '_> {
         }
         if first > number(fields, "min_decryption_version") {
             self.note(
-                key,
-                &format!("the versions below {first} are not proved, because they no longer encrypt or sign"),
+                &key.path,
+                format!("the versions below {first} are not proved, because they no longer encrypt or sign"),
             );
         }
         Ok(None)
@@ -197,10 +200,6 @@ impl Migration<'_, '_> {
             }
             replaced => Ok(replaced),
         }
-    }
-
-    fn note(&self, key: &SourceKey<'_>, text: &str) {
-        self.report.borrow_mut().add_note(&key.path, text.to_owned());
     }
 }
 

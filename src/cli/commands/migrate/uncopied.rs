@@ -29,7 +29,7 @@ const OWN_EXEMPT_PATHS: [&str; 4] =
 const CONFIGURATION: &str = "sys/config/state/sanitized";
 
 impl Migration<'_, '_> {
-    /// Reports audit devices, login MFA, settings of the server, and features that Keystead lacks.
+    /// Reports audit devices, settings of the server, and features that Keystead lacks.
     pub async fn report_uncopied(&self) -> Result<(), RequestError> {
         let note = "tokens and leases are not copied; clients log in again";
         self.report.borrow_mut().add_note("auth/token/", note.to_owned());
@@ -42,7 +42,6 @@ impl Migration<'_, '_> {
             self.or_report(path, self.compare_settings(path)).await?;
         }
         self.or_report("sys/audit", self.report_audit_devices()).await?;
-        self.or_report("identity/mfa/login-enforcement/", self.report_mfa()).await?;
         self.or_report("identity/oidc/client/", self.report_oidc_clients()).await?;
         self.or_report("sys/mounts/cubbyhole/tune", self.compare_lease_limits()).await?;
         self.or_report(CONFIGURATION, self.report_configuration()).await?;

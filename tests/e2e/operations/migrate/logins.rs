@@ -1,8 +1,13 @@
 //! `migrate vault` copies identities, and the auth methods that ask other servers.
 
+use base64::{
+    Engine as _,
+    engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD},
+};
+use keystead_chaos::Client;
 use serde_json::{Value, json};
 
-use super::{Vault, assert_to_do, migrate, read, read_only_token, total, write};
+use super::{Vault, assert_to_do, delete, list, migrate, read, read_only_token, total, write};
 use crate::common::one_node;
 
 async fn create(vault: &Vault, kind: &str, fields: Value) -> String {
@@ -89,19 +94,28 @@ async fn identities_keep_their_ids_and_their_access() {
     assert_eq!(read(&target, "identity/group/name/red").await["alias"]["mount_accessor"], accessor);
     let role = read(&target, "identity/oidc/role/shop").await;
     assert!(role["template"].as_str().unwrap().contains(accessor.as_str().unwrap()), "{role}");
+    for folder in ["identity/entity-alias/id", "identity/group-alias/id"] {
+        let (original, copied) = (list(&vault.client, folder).await, list(&target, folder).await);
+        assert!(!copied.is_empty() && copied.iter().all(|id| original.contains(id)), "{folder}");
+    }
     let second = run(&[]).await;
     assert_to_do(&second, &expected);
     assert_eq!(total(&second.1, "copied"), 0);
 
-    // A member leaves in the source, and a client logs in at the target before its entity is copied.
+    // A member leaves in the source, and the target gets an alias before its entity is copied.
     vault.write(&innermost, json!({ "member_entity_ids": [entities[1]] })).await;
     let id = create(&vault, "entity", json!({ "name": "eve" })).await;
     let mut alias = json!({ "name": "hunter2-eve", "mount_accessor": accessor });
-    write(&target, "identity/entity-alias", alias.clone()).await;
+    let own = write(&target, "identity/entity-alias", alias.clone()).await["canonical_id"].take();
+    let own = format!("identity/entity/id/{}", own.as_str().unwrap());
     (alias["mount_accessor"], alias["canonical_id"]) = (json!(approle), json!(id));
     create(&vault, "entity-alias", alias).await;
     let eve = format!("identity/entity/id/{id}");
-    let more = [(innermost.as_str(), "member_entity_ids; -force"), (eve.as_str(), "belongs to the entity")];
+    let more = [
+        (innermost.as_str(), "member_entity_ids; -force"),
+        (eve.as_str(), "belongs to the entity"),
+        (own.as_str(), "only the target has it"),
+    ];
     assert_to_do(&run(&[]).await, &[&expected[..], &more].concat());
     assert_to_do(&run(&["-force", &format!("-path={innermost}"), &format!("-path={eve}")]).await, &[]);
     assert!(read(&ann, "secret/data/red").await.is_null());
@@ -179,4 +193,108 @@ async fn methods_are_copied_and_their_secrets_are_items_to_do() {
         write(&target, path, body.clone()).await;
     }
     assert_to_do(&run().await, &[]);
+}
+
+/// Creates an AppRole role that needs no secret ID, and an entity with its alias. Returns the entity's path.
+async fn add_client(vault: &Vault, accessor: &str, name: &str) -> String {
+    let role = json!({
+        "role_id": name, "bind_secret_id": false, "secret_id_bound_cidrs": "127.0.0.0/8", "token_policies": "app",
+    });
+    vault.write(&format!("auth/approle/role/{name}"), role).await;
+    let id = create(vault, "entity", json!({ "name": name })).await;
+    create(vault, "entity-alias", json!({ "canonical_id": id, "name": name, "mount_accessor": accessor }))
+        .await;
+    format!("identity/entity/id/{id}")
+}
+
+async fn log_in(server: &Client, role_id: &str) -> Client {
+    let login =
+        server.call("POST", "auth/approle/login", Some(&json!({ "role_id": role_id }))).await.unwrap();
+    server.clone().with_token(login.json()["auth"]["client_token"].as_str().unwrap())
+}
+
+async fn status(client: &Client, path: &str) -> u16 {
+    client.call("GET", path, None).await.unwrap().status
+}
+
+#[tokio::test]
+#[ignore = "tests/run --all: needs HashiCorp Vault"]
+async fn an_entity_that_one_server_has_deleted_is_reported() {
+    let vault = Vault::start().await;
+    let cluster = Box::pin(one_node().ready()).await.unwrap();
+    let target = cluster.at(0).client();
+    let run = async |flags: &[&str]| Box::pin(migrate(&vault, &cluster, "root", flags)).await;
+    let approle = enable(&vault, "approle").await;
+    // The entity of a first login has such a name, too.
+    let (ana, bob) =
+        (add_client(&vault, &approle, "entity_1").await, add_client(&vault, &approle, "bob").await);
+    let role = json!({ "role_id": "new", "bind_secret_id": false, "secret_id_bound_cidrs": "127.0.0.0/8" });
+    vault.write("auth/approle/role/new", role).await;
+    assert_to_do(&run(&[]).await, &[]);
+    log_in(&target, "new").await;
+    let token = log_in(&target, "bob").await;
+    assert_to_do(&run(&[]).await, &[]);
+
+    delete(&vault.client, &ana).await;
+    delete(&target, &bob).await;
+    let expected = [(ana.as_str(), "only the target has it"), (bob.as_str(), "was deleted in the target")];
+    assert_to_do(&run(&[]).await, &expected);
+    assert_to_do(&run(&["-force", "-path=identity/"]).await, &expected);
+    assert_eq!(status(&token, "auth/token/lookup-self").await, 403);
+    assert_to_do(&run(&["-force", &format!("-path={bob}")]).await, &[]);
+    assert_eq!(read(&target, &bob).await["aliases"][0]["name"], "bob");
+}
+
+#[tokio::test]
+#[ignore = "tests/run --all: needs HashiCorp Vault"]
+async fn a_deny_of_an_external_group_applies_at_other_mounts() {
+    let vault = Vault::start().await;
+    let cluster = Box::pin(one_node().ready()).await.unwrap();
+    let target = cluster.at(0).client();
+    let run = async |flags: &[&str]| Box::pin(migrate(&vault, &cluster, "root", flags)).await;
+    let (approle, jwt) = (enable(&vault, "approle").await, enable(&vault, "jwt").await);
+    let entity = add_client(&vault, &approle, "ann").await;
+    for (name, capability) in [("app", "read"), ("blocked", "deny")] {
+        let policy = format!("path \"secret/data/a\" {{ capabilities = [\"{capability}\"] }}");
+        vault.write(&format!("sys/policies/acl/{name}"), json!({ "policy": policy })).await;
+    }
+    vault.write("secret/data/a", json!({ "data": { "a": "b" } })).await;
+    let group = create(&vault, "group", json!({ "type": "external", "policies": "blocked" })).await;
+    for (kind, name, id) in
+        [("group", "blocked", group.as_str()), ("entity", "ann", entity.rsplit('/').next().unwrap())]
+    {
+        let alias = json!({ "canonical_id": id, "name": name, "mount_accessor": jwt });
+        create(&vault, &format!("{kind}-alias"), alias).await;
+    }
+    // A transit key of the source signs the JWTs.
+    vault.write("sys/mounts/transit", json!({ "type": "transit" })).await;
+    let key = json!({ "type": "ecdsa-p256", "exportable": true, "allow_plaintext_backup": true });
+    let public_key = vault.write("transit/keys/jwt", key).await["keys"]["1"]["public_key"].take();
+    vault.write("auth/jwt/config", json!({ "jwt_validation_pubkeys": [public_key] })).await;
+    let role =
+        json!({ "role_type": "jwt", "user_claim": "sub", "bound_subject": "ann", "groups_claim": "groups" });
+    vault.write("auth/jwt/role/staff", role).await;
+    let log_in_with = async |groups: Value| {
+        let now = std::time::UNIX_EPOCH.elapsed().unwrap().as_secs();
+        let claims = json!({ "sub": "ann", "groups": groups, "iat": now, "exp": now + 600 });
+        let signed = [json!({ "alg": "ES256" }), claims]
+            .map(|part| URL_SAFE_NO_PAD.encode(part.to_string()))
+            .join(".");
+        let body = json!({ "input": STANDARD.encode(&signed), "marshaling_algorithm": "jws" });
+        let answer = vault.write("transit/sign/jwt", body).await;
+        let signature = answer["signature"].as_str().unwrap().trim_start_matches("vault:v1:");
+        vault
+            .write("auth/jwt/login", json!({ "role": "staff", "jwt": format!("{signed}.{signature}") }))
+            .await;
+    };
+
+    log_in_with(json!(["blocked"])).await;
+    assert_to_do(&run(&[]).await, &[]);
+    let ann = log_in(&target, "ann").await;
+    assert_eq!(status(&ann, "secret/data/a").await, 403);
+
+    log_in_with(json!(["other"])).await;
+    assert_to_do(&run(&[]).await, &[(&entity, "other external groups")]);
+    assert_to_do(&run(&["-force", "-path=identity/"]).await, &[]);
+    assert_eq!(status(&ann, "secret/data/a").await, 200);
 }

@@ -516,7 +516,7 @@ async fn every_restriction_is_copied_or_an_item_to_do() {
         ("sys/policies/acl/default", "-force"),
         ("auth/userpass/users/ann", "passwords cannot be read"),
         ("auth/cert/crls/ca", "write it to the target"),
-        ("identity/mfa/login-enforcement/all", "would log in without it"),
+        ("identity/mfa/login-enforcement/all", "TOTP secrets cannot be read"),
         ("sys/quotas/config", "rate_limit_exempt_paths"),
         ("sys/config/cors", "allowed_origins"),
         ("sys/config/state/sanitized", "set max_lease_ttl = \"3600000s\""),
@@ -525,6 +525,10 @@ async fn every_restriction_is_copied_or_an_item_to_do() {
     ];
     assert_to_do(&run(&[]).await, &expected);
     assert_eq!(read(target, &entity).await["disabled"], true);
+    let path = format!("identity/mfa/method/totp/{}", method["method_id"].as_str().unwrap());
+    assert_eq!(read(target, &path).await, read(source, &path).await);
+    let enforcement = read(target, "identity/mfa/login-enforcement/all").await;
+    assert_eq!(enforcement["mfa_method_ids"], json!([method["method_id"]]));
     let created = target
         .call("POST", "auth/token/create", Some(&json!({ "ttl": "700h", "policies": ["default"] })))
         .await;
