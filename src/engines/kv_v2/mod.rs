@@ -170,6 +170,7 @@ struct WriteFields {
     #[schemars(extend("type" = "object"))]
     data: Unparsed,
     /// With the option cas, the write succeeds only if that is the current version. 0 is a new key.
+    /// With the option import, created_by shows the version as a copy from another server.
     #[schemars(extend("type" = "object"))]
     options: Unparsed,
     /// Has no effect on a write.
@@ -400,7 +401,13 @@ impl<'a> Key<'a> {
         let config = Config::load(view)?;
         let meta = self.metadata(view)?;
         self.check_and_set(&fields, &config, meta.as_ref())?;
-        let operation = if meta.is_some() { "update" } else { "create" };
+        // `migrate vault` marks its copies, so that it can tell them from the writes of clients.
+        let is_import = fields.options.object(self.data)?.and_then(|options| options.get("import"));
+        let operation = match (is_import, &meta) {
+            (Some(Value::Bool(true)), _) => "import",
+            (_, Some(_)) => "update",
+            (_, None) => "create",
+        };
         let meta = meta.unwrap_or_else(|| Metadata::new(view.now_ms()));
         self.write_version(meta, &config, data, operation, view)
     }

@@ -63,7 +63,7 @@ impl Migration<'_, '_> {
                 let config = format!("{mount}config");
                 if self.selection.contains(&config) {
                     let row = self.add_row("settings", &config);
-                    self.count(row, &config, self.copy_document(&config, &config)).await?;
+                    self.count(row, &config, self.copy_config(&config, &config)).await?;
                 }
                 self.check_folder("CRLs", &format!("{mount}crls/"), Self::compare_crl).await
             }
@@ -74,8 +74,7 @@ impl Migration<'_, '_> {
 
     /// Copies the selected documents of a folder.
     pub async fn copy_folder(&self, kind: &'static str, folder: &str) -> Result<(), RequestError> {
-        self.check_folder(kind, folder, async |this: &Self, path: &str| this.copy_document(path, path).await)
-            .await
+        self.check_folder(kind, folder, Self::copy_document).await
     }
 
     /// Calls `check` for each selected item of a folder, and counts the results in a new row.
@@ -112,7 +111,7 @@ impl Migration<'_, '_> {
     /// Copies the settings of a user that the operator has created in the target.
     async fn copy_user(&self, path: &str) -> Result<CopyResult, RequestError> {
         if self.target.read(path).await?.is_some() {
-            return self.copy_document(path, path).await;
+            return self.copy_document(path).await;
         }
         let reason = "passwords cannot be read; create the user in the target with a new one";
         Ok(CopyResult::Failed(reason.to_owned()))
@@ -133,10 +132,26 @@ impl Migration<'_, '_> {
         Ok(CopyResult::Failed(reason.to_owned()))
     }
 
-    /// Copies the policy, role or configuration at `path`. `item` is its path in the report.
-    pub async fn copy_document(&self, item: &str, path: &str) -> Result<CopyResult, RequestError> {
+    /// Copies the policy or role at `path`.
+    async fn copy_document(&self, path: &str) -> Result<CopyResult, RequestError> {
         let existing = document(&self.target, path).await?;
-        self.copy_fields(item, path, document(&self.source, path).await?, existing).await
+        self.copy_fields(path, path, document(&self.source, path).await?, existing).await
+    }
+
+    /// Copies a configuration that exists from the start. `item` is its path in the report.
+    ///
+    /// Its default values are replaced without `-force`. Those of a role are not: an operator can
+    /// have emptied it.
+    pub async fn copy_config(&self, item: &str, path: &str) -> Result<CopyResult, RequestError> {
+        match (document(&self.source, path).await?, document(&self.target, path).await?) {
+            (Some(source), Some(target))
+                if target.values().all(is_default) && !differences(&source, &target).is_empty() =>
+            {
+                let change = Change::Add("the target has the default settings");
+                self.apply(item, change, self.write_document(path, source, Some(target))).await
+            }
+            (source, target) => self.copy_fields(item, path, source, target).await,
+        }
     }
 
     /// Makes the document at `path`, which the target has as `existing`, equal to `source`.
@@ -156,9 +171,6 @@ impl Migration<'_, '_> {
                 add_omitted(&mut source, target);
                 match differences(&source, target) {
                     differing if differing.is_empty() => return Ok(CopyResult::Unchanged),
-                    _ if target.values().all(is_default) => {
-                        Change::Add("the target has the default settings")
-                    }
                     differing => Change::Replace(describe_differences(&differing)),
                 }
             }

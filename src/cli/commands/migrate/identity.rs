@@ -122,7 +122,7 @@ impl Migration<'_, '_> {
         }
         let config = "identity/oidc/config";
         if self.selection.contains(config) {
-            self.count(self.add_row("settings", config), config, self.copy_document(config, config)).await?;
+            self.count(self.add_row("settings", config), config, self.copy_config(config, config)).await?;
         }
         self.copy_folder("keys of identity tokens", "identity/oidc/key/").await?;
         let (folder, row) = ("identity/oidc/role/", self.add_row("roles", "identity/oidc/role/"));

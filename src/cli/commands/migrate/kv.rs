@@ -31,7 +31,8 @@ struct Metadata {
 /// The metadata of one version of a secret.
 #[derive(Deserialize)]
 struct Version {
-    created_time: String,
+    #[serde(default)]
+    created_by: Value,
     /// Time of the deletion, which can be in the future. Empty if the version is never deleted.
     deletion_time: String,
     destroyed: bool,
@@ -43,6 +44,11 @@ impl Version {
         let now = SystemTime::UNIX_EPOCH.elapsed().map_or(0, |age| age.as_secs());
         let deletion = Timestamp::parse(&self.deletion_time)?;
         Some(deletion.unix() - i64::try_from(now).unwrap_or(i64::MAX))
+    }
+
+    /// Whether a migration has written this version of the target, and not a client.
+    fn is_imported(&self) -> bool {
+        self.created_by["operation"] == "import"
     }
 
     fn is_readable(&self) -> bool {
@@ -234,22 +240,23 @@ impl Migration<'_, '_> {
     /// Compares each version of the target with that of the source.
     ///
     /// Clients can have written versions to the target that have the same numbers as those of the
-    /// source. A version is known to be a copy only if a later one is equal on both servers.
+    /// source. If the source no longer has the data of a version, they cannot be compared. Such a
+    /// version is a copy only if a migration has written it, and a later one is equal on both servers.
     async fn compare_versions(
         &self,
         secret: &SourceSecret<'_>,
         target: &Metadata,
     ) -> Result<Differences, RequestError> {
         let (source, data) = (&secret.source, secret.path("data"));
-        let next = source.versions.range(target.current_version + 1..).next().map(|(_, next)| next);
-        let (mut found, mut is_copy) = (Differences::default(), false);
+        let is_behind = target.current_version < source.current_version;
+        let (mut found, mut has_later_match) = (Differences::default(), false);
         for (&number, version) in target.versions.iter().rev() {
             let value = match version.is_readable() {
                 true => self.target.read_version(&data, number).await?,
                 false => None,
             };
             found.has_deleted_data |= value.is_none() && !version.destroyed;
-            let is_older = |next: &Version| unix(&version.created_time) <= unix(&next.created_time);
+            let is_copy = version.is_imported() && has_later_match;
             let list = match source.versions.get(&number) {
                 Some(original) if original.is_readable() => {
                     if value.is_none() {
@@ -257,7 +264,7 @@ impl Migration<'_, '_> {
                     } else if value != self.source.read_version(&data, number).await? {
                         &mut found.only_in_target
                     } else {
-                        is_copy = true;
+                        has_later_match = true;
                         if original.deletion_time.is_empty() == version.deletion_time.is_empty() {
                             continue;
                         }
@@ -268,13 +275,15 @@ impl Migration<'_, '_> {
                 _ if version.destroyed => continue,
                 // An interrupted run has written a version without data, and has not destroyed it.
                 _ if value == Some(Value::Null) => &mut found.destroyed,
+                _ if !version.is_imported() => &mut found.only_in_target,
+                // This deletion can be undone.
                 Some(deleted) if !deleted.destroyed => match value {
                     None => continue,
                     Some(_) if unix(&deleted.deletion_time) >= target.updated => &mut found.deleted,
                     Some(_) => &mut found.only_in_target,
                 },
                 // The new versions will displace it, as they did in the source.
-                None if next.is_some_and(|next| is_copy || is_older(next)) => continue,
+                None if is_copy && is_behind => continue,
                 _ if is_copy => &mut found.destroyed,
                 _ => &mut found.only_in_target,
             };
@@ -334,7 +343,8 @@ impl Migration<'_, '_> {
         for number in target.current_version + 1..=source.current_version {
             let settings = settings_for_write(source, source.versions.get(&number), secret.config);
             self.change_settings(&metadata, &mut target, &settings).await?;
-            let body = json!({ "data": values.get(&number), "options": { "cas": number - 1 } });
+            let body =
+                json!({ "data": values.get(&number), "options": { "cas": number - 1, "import": true } });
             self.target.write(&secret.path("data"), &body).await?;
             if !values.contains_key(&number) {
                 self.change_versions(secret, "destroy", &[number]).await?;

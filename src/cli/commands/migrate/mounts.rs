@@ -51,7 +51,7 @@ impl Migration<'_, '_> {
             } else if is_version_2 {
                 // A secret can have the name `config`, so the report uses the path of the settings.
                 let config = format!("{}config", mount.content);
-                self.count(mounts_row, &mount.settings, self.copy_document(&mount.settings, &config)).await?;
+                self.count(mounts_row, &mount.settings, self.copy_config(&mount.settings, &config)).await?;
                 self.copy_kv2(&mount.content).await?;
             } else {
                 self.copy_kv1(&mount.content).await?;

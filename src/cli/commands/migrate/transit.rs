@@ -53,7 +53,7 @@ impl Migration<'_, '_> {
         let config = format!("{mount}config/keys");
         if self.selection.contains(&config) {
             let row = self.add_row("settings", &config);
-            self.count(row, &config, self.copy_document(&config, &config)).await?;
+            self.count(row, &config, self.copy_config(&config, &config)).await?;
         }
         let copy = |name: String| self.copy_key(mount, name);
         self.copy_keys("transit keys", &format!("{mount}keys/"), "", copy).await

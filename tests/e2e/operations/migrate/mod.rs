@@ -421,6 +421,53 @@ async fn newer_data_are_replaced_only_by_name() {
 
 #[tokio::test]
 #[ignore = "tests/run --all: needs HashiCorp Vault"]
+async fn a_write_in_the_target_is_never_replaced_without_force() {
+    let vault = Vault::start().await;
+    let cluster = Box::pin(one_node().ready()).await.unwrap();
+    let (source, target) = (&vault.client, &cluster.at(0).client());
+    let run = async |flags: &[&str]| Box::pin(migrate(&vault, &cluster, "root", flags)).await;
+    for (key, max_versions) in
+        [("displaced", 1), ("dual", 2), ("destroyed", 0), ("deleted", 0), ("copied", 2)]
+    {
+        vault.write(&format!("secret/metadata/{key}"), json!({ "max_versions": max_versions })).await;
+        put(source, key, "1").await;
+    }
+    vault.write("sys/auth/ldap", json!({ "type": "ldap" })).await;
+    vault.write("auth/ldap/groups/ops", json!({ "policies": "admin" })).await;
+    assert_to_do(&run(&[]).await, &[]);
+
+    let written = ["displaced", "dual", "destroyed", "deleted"];
+    for key in written {
+        put(target, key, "new").await;
+        put(source, key, "2").await;
+    }
+    // An equal later version does not show that version 2 is a copy.
+    for key in ["dual", "destroyed"] {
+        put(target, key, "3").await;
+    }
+    for (key, value) in [("displaced", "3"), ("dual", "3"), ("dual", "4"), ("destroyed", "3")] {
+        put(source, key, value).await;
+    }
+    vault.write("secret/destroy/destroyed", json!({ "versions": [2] })).await;
+    delete(source, "secret/data/deleted").await;
+    write(target, "auth/ldap/groups/ops", json!({ "policies": "" })).await;
+    let paths = written.map(|key| format!("secret/{key}"));
+    let mut expected = Vec::from_iter(paths.iter().map(|path| (path.as_str(), "-force discards")));
+    expected.push(("auth/ldap/groups/ops", "policies; -force"));
+    // The versions of this secret are displaced, too, but they are copies.
+    for value in ["2", "3"] {
+        put(source, "copied", value).await;
+        assert_to_do(&run(&[]).await, &expected);
+    }
+    assert_eq!(get(target, "copied", 3).await, "3");
+    assert_to_do(&run(&["-force", "-path=secret/"]).await, &expected[..4]);
+    for key in written {
+        assert_eq!(get(target, key, 2).await, "new", "{key}");
+    }
+}
+
+#[tokio::test]
+#[ignore = "tests/run --all: needs HashiCorp Vault"]
 async fn final_comparison_finds_a_wrong_copy() {
     let vault = Vault::start().await;
     let cluster = Box::pin(one_node().ready()).await.unwrap();
