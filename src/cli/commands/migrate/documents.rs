@@ -221,7 +221,8 @@ impl Migration<'_, '_> {
 pub async fn document(api: &Api, path: &str) -> Result<Option<Fields>, RequestError> {
     let Some(mut fields) = api.read(path).await? else { return Ok(None) };
     if path.starts_with("sys/policies/") {
-        fields.retain(|name, _| name == "policy");
+        // OpenBao records the history of a policy.
+        fields.retain(|name, _| !matches!(name.as_str(), "version" | "modified"));
     }
     // Only roles of AppRole have this field. Their role ID has a separate path.
     if fields.contains_key("bind_secret_id") {

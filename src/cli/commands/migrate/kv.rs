@@ -26,6 +26,8 @@ struct Metadata {
     updated: i64,
     versions: BTreeMap<u64, Version>,
     settings: Map<String, Value>,
+    /// All other fields.
+    rest: Value,
 }
 
 /// The metadata of one version of a secret.
@@ -79,6 +81,7 @@ impl Metadata {
             updated: unix(updated.as_str().unwrap_or_default()),
             versions,
             settings: settings.into_iter().chain([("custom_metadata".to_owned(), custom)]).collect(),
+            rest: fields.into(),
         }))
     }
 
@@ -87,7 +90,7 @@ impl Metadata {
             "max_versions": 0, "cas_required": false, "delete_version_after": "0s", "custom_metadata": {},
         });
         let Value::Object(settings) = settings else { unreachable!("an object") };
-        Metadata { current_version: 0, updated: 0, versions: BTreeMap::new(), settings }
+        Metadata { current_version: 0, updated: 0, versions: BTreeMap::new(), settings, rest: Value::Null }
     }
 }
 
@@ -192,6 +195,7 @@ impl Migration<'_, '_> {
         target: Option<Metadata>,
     ) -> Result<CopyResult, RequestError> {
         let (path, source) = (format!("{}{}", secret.mount, secret.key), &secret.source);
+        self.report_unknown(&path, &source.rest, &["created_time", "last_updated_by", "oldest_version"]);
         self.note_deleted_versions(&path, source, target.as_ref());
         let Some(target) = target else {
             return self.apply(&path, Change::Add(MISSING), self.write_secret(secret, false)).await;

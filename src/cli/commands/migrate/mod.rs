@@ -115,7 +115,7 @@ const FLAGS: &[Flag] = &[
         "allow-key-export",
         Kind::Bool,
         "Set exportable and allow_plaintext_backup on the transit keys of the source that have to be copied. This \
-         cannot be undone. The keys in this cluster do not get these settings.",
+         cannot be undone. The copies of these keys do not get the settings.",
     ),
 ];
 
@@ -352,6 +352,7 @@ impl Migration<'_, '_> {
         for (kind, mount) in methods {
             Box::pin(self.copy_roles(&kind, &mount)).await?;
         }
+        self.copy_audited_headers().await?;
         self.copy_quotas().await
     }
 

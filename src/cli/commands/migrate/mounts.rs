@@ -21,6 +21,10 @@ const AUTH_METHODS: [&str; 8] = ["approle", "cert", "jwt", "kubernetes", "ldap",
 const LOCKOUT_DEFAULTS: [(&str, u64); 3] =
     [("lockout_threshold", 5), ("lockout_duration", 900), ("lockout_counter_reset_duration", 900)];
 
+/// The fields of a mount that are no settings: each server has its own ids and its own code.
+const OWN_FIELDS: [&str; 5] =
+    ["accessor", "uuid", "deprecation_status", "running_plugin_version", "running_sha256"];
+
 /// A secrets engine or an auth method, as the list of mounts of each server shows it.
 struct Mount {
     /// The path of its settings, such as `sys/auth/approle/`.
@@ -143,7 +147,11 @@ impl Migration<'_, '_> {
         if differing.is_empty() {
             return Ok(CopyResult::Unchanged);
         }
-        let change = match target.values().all(is_default) {
+        let has_same_description = source.get("description") == target.get("description");
+        let is_initial = |(name, value): (&String, &Value)| {
+            is_default(value) || name == "description" && has_same_description
+        };
+        let change = match target.iter().all(is_initial) {
             true => Change::Add("the target has the default settings"),
             false => Change::Replace(describe_differences(&differing)),
         };
@@ -193,11 +201,19 @@ impl Migration<'_, '_> {
     }
 }
 
-/// Returns the settings of a mount that can be tuned. A setting with its default value is empty.
+/// Returns the settings of a mount. A setting with its default value is empty.
 /// `entry` is the mount as the list of mounts shows it.
 async fn settings(api: &Api, mount: &Mount, entry: &Value) -> Result<Fields, RequestError> {
-    let mut fields = object(&entry["config"]);
-    fields.retain(|name, _| !matches!(name.as_str(), "force_no_cache" | "user_lockout_config"));
+    let mut fields = object(entry);
+    fields.extend(object(&entry["config"]));
+    // The type and the version are compared before. The lockout is read below.
+    fields.retain(|name, _| {
+        !OWN_FIELDS.contains(&name.as_str())
+            && !matches!(name.as_str(), "type" | "config" | "user_lockout_config")
+    });
+    if let Some(Value::Object(options)) = fields.get_mut("options") {
+        options.remove("version");
+    }
     if let Some(token_type) = fields.get_mut("token_type").filter(|value| **value == "default-service") {
         *token_type = Value::Null;
     }

@@ -24,6 +24,8 @@ pub struct Report {
     replaced: BTreeMap<String, String>,
     /// The copied paths, at most one more than [`MAX_NAMED`]. The target may have deleted them on purpose.
     added: Vec<String>,
+    /// The keys of the source that this run has made exportable.
+    made_exportable: BTreeSet<String>,
     done: u64,
 }
 
@@ -83,6 +85,11 @@ impl Report {
         self.notes.insert((path.to_owned(), text));
     }
 
+    /// Adds a key of the source that was made exportable.
+    pub fn add_made_exportable(&mut self, path: &str) {
+        self.made_exportable.insert(path.to_owned());
+    }
+
     /// Whether the operator has nothing left to do.
     pub fn is_complete(&self) -> bool {
         self.to_do.is_empty()
@@ -111,6 +118,8 @@ impl Report {
         table(&["Added or Updated"], self.added.iter().map(|path| vec![path.clone()]).collect());
         let replaced = self.replaced.iter().map(|(path, difference)| vec![path.clone(), difference.clone()]);
         table(&["Replaced", "Former Difference"], replaced.collect());
+        let exportable = self.made_exportable.iter().map(|path| vec![path.clone()]);
+        table(&["Made Exportable in the Source"], exportable.collect());
         let issues = self.issues().map(|((path, reason), is_to_do)| {
             vec![path.clone(), if is_to_do { "yes" } else { "no" }.to_owned(), reason.clone()]
         });
@@ -139,6 +148,7 @@ impl Report {
             ("copied", self.rows.iter().map(row).collect()),
             ("added", self.added.iter().map(String::as_str).collect()),
             ("replaced", self.replaced.keys().map(String::as_str).collect()),
+            ("made_exportable", self.made_exportable.iter().map(String::as_str).collect()),
             ("not_copied", issues.collect()),
         ])
     }

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use super::{
     Change, CopyResult, MISSING, Migration,
     api::is_outage,
-    documents::{Fields, describe_differences, differences, text},
+    documents::{Fields, describe_differences, differences, object, text},
     only_in_target,
     round_trip::RoundTrip,
 };
@@ -45,15 +45,21 @@ impl SourceKey<'_> {
     fn has_both_switches(&self) -> bool {
         SWITCHES.iter().all(|name| self.fields[*name] == true)
     }
+
+    /// Whether a switch is on, and no migration can have set it. A migration sets both, and takes a backup.
+    fn keeps(&self, switch: &str) -> bool {
+        self.fields[switch] == true && (!self.has_both_switches() || self.fields["backup_info"].is_null())
+    }
 }
 
 impl Migration<'_, '_> {
     /// Copies the keys and the configuration of a transit mount. `mount` ends with a slash.
     pub async fn copy_transit(&self, mount: &str) -> Result<(), RequestError> {
-        let config = format!("{mount}config/keys");
-        if self.selection.contains(&config) {
-            let row = self.add_row("settings", &config);
-            self.count(row, &config, self.copy_config(&config, &config)).await?;
+        for config in [format!("{mount}config/keys"), format!("{mount}cache-config")] {
+            if self.selection.contains(&config) {
+                let row = self.add_row("settings", &config);
+                self.count(row, &config, self.copy_config(&config, &config)).await?;
+            }
         }
         let copy = |name: String| self.copy_key(mount, name);
         self.copy_keys("transit keys", &format!("{mount}keys/"), "", copy).await
@@ -108,12 +114,6 @@ impl Migration<'_, '_> {
         if !matches!(result, CopyResult::Copied) {
             return Ok(result);
         }
-        if difference == MISSING && key.has_both_switches() {
-            self.note(
-                &key.path,
-                "exportable and allow_plaintext_backup are off in the target; set them if clients need them",
-            );
-        }
         let target = Value::from(self.target.read(&key.path).await?.unwrap_or_default());
         if let Some(failure) = self.prove(key, &target).await? {
             return Ok(CopyResult::Failed(format!("the key was copied, but {failure}")));
@@ -126,21 +126,43 @@ impl Migration<'_, '_> {
 
     /// Restores a backup of the source in the target.
     async fn transfer(&self, key: &SourceKey<'_>) -> Result<(), RequestError> {
-        let SourceKey { mount, name, path, fields } = key;
-        if !key.has_both_switches() {
-            let body = SWITCHES.into_iter().map(|name| (name, true)).collect();
-            let written = self.source.write(&format!("{path}/config"), &body).await;
-            written.map_err(|error| needs_update(error, &format!("{path}/config")))?;
-        }
-        let backup = self.source.read(&format!("{mount}backup/{name}")).await?;
+        let SourceKey { mount, name, path, .. } = key;
         // If both servers rotated the key, they would have different versions with the same number.
-        let mut body = json!({ "merge": true, "auto_rotate_period": 0 });
-        body["backup"] = backup.and_then(|mut fields| fields.remove("backup")).unwrap_or_default();
-        // An earlier run can have set both switches. A single one is the choice of the key's owner.
-        for name in SWITCHES.into_iter().filter(|name| key.has_both_switches() || fields[*name] != true) {
+        let mut body = json!({ "backup": "", "merge": true, "auto_rotate_period": 0 });
+        for name in SWITCHES.into_iter().filter(|name| !key.keeps(name)) {
             body[name] = false.into();
         }
-        self.target.write(&format!("{mount}restore/{name}"), &body).await
+        let (backup, restore) = (format!("{mount}backup/{name}"), format!("{mount}restore/{name}"));
+        if !key.has_both_switches() {
+            self.try_transfer(&backup, &restore, &body).await?;
+            let (config, on) =
+                (format!("{path}/config"), SWITCHES.into_iter().map(|name| (name, true)).collect());
+            let written = self.source.write(&config, &on).await;
+            // A write without an answer can have succeeded.
+            if written.as_ref().err().is_none_or(is_outage) {
+                self.report.borrow_mut().add_made_exportable(path);
+            }
+            written.map_err(|error| needs_update(error, &config))?;
+        }
+        let backup = self.source.read(&backup).await?;
+        body["backup"] = backup.and_then(|mut fields| fields.remove("backup")).unwrap_or_default();
+        self.target.write(&restore, &body).await
+    }
+
+    /// Sends both requests of a transfer before the key is exportable. Each server must authorize its
+    /// request, and the target must refuse only the empty backup in `body`.
+    async fn try_transfer(&self, backup: &str, restore: &str, body: &Value) -> Result<(), RequestError> {
+        let refusal = match (self.source.read(backup).await, self.target.write(restore, body).await) {
+            (Err(error), _) | (_, Err(error)) if is_outage(&error) => return Err(error),
+            (Err(error), _) if error.status() == Some(403) => {
+                format!("the token of the source needs `read` on {backup}")
+            }
+            (_, Err(error)) if !error.cause().contains("'backup' must be supplied") => {
+                format!("the target refuses {restore}: {}", error.cause())
+            }
+            _ => return Ok(()),
+        };
+        Err(RequestError::Unreadable(format!("{refusal}; the key was not made exportable")))
     }
 
     /// Proves the versions that both servers can use. Returns the first failure.
@@ -172,6 +194,44 @@ impl Migration<'_, '_> {
         Ok(None)
     }
 
+    /// Reports the differences in all fields that the command does not write.
+    fn report_other_fields(&self, key: &SourceKey<'_>, target: &Value) {
+        let (path, source) = (&key.path, &key.fields);
+        for name in differences(&object(source), &object(target)) {
+            match name.as_str() {
+                // The versions are proved, and each server has its own history.
+                "keys" | "latest_version" | "backup_info" | "restore_info" => {}
+                name if SETTINGS.contains(&name) => {}
+                name if SWITCHES.contains(&name) && target[name] != true && !key.keeps(name) => {
+                    // With the flag, this is true for most keys, so one note stands for all.
+                    let item = if self.allows_key_export { &format!("{}keys/", key.mount) } else { path };
+                    let text = "exportable and allow_plaintext_backup are off in the target; set them if clients need them";
+                    self.note(item, text);
+                }
+                "min_available_version" if number(source, &name) > number(target, &name) => {
+                    let first = number(source, &name);
+                    let remedy = format!("write min_available_version={first} to {path}/trim in the target");
+                    self.report(
+                        path,
+                        format!("the source has destroyed the versions below {first}; {remedy}"),
+                    );
+                }
+                _ => self
+                    .report(path, format!("the target has another value of {name}, which is not replaced")),
+            }
+        }
+        for (version, copy) in target["keys"].as_object().into_iter().flatten() {
+            let chain = |version| text(version, "certificate_chain").split_whitespace().collect::<String>();
+            if source["keys"].get(version).is_some_and(|original| chain(original) != chain(copy)) {
+                let remedy = format!("write it to {path}/set-certificate in the target");
+                self.report(
+                    path,
+                    format!("version {version} has another certificate_chain in the source; {remedy}"),
+                );
+            }
+        }
+    }
+
     /// Copies the settings of a key that both servers have. A difference that remains is an item to
     /// do, but the key counts as copied.
     async fn copy_key_settings(
@@ -179,6 +239,7 @@ impl Migration<'_, '_> {
         key: &SourceKey<'_>,
         target: &Value,
     ) -> Result<CopyResult, RequestError> {
+        self.report_other_fields(key, target);
         let settings = select(&key.fields, SETTINGS);
         let differing = differences(&settings, &select(target, SETTINGS));
         if differing.is_empty() {

@@ -1,25 +1,37 @@
-//! Reports the restrictions and settings of the source that the command does not copy.
+//! Reports the restrictions and settings of the source that the command does not copy, and copies
+//! the one setting of the audit log that does not depend on the machine.
+
+use std::collections::BTreeSet;
 
 use serde_json::Value;
 
 use super::{
-    Migration,
+    Change, CopyResult, MISSING, Migration,
     api::Api,
-    documents::{Fields, describe_differences, differences, is_default, text},
+    documents::{Fields, describe_differences, differences, is_default, object, text},
+    only_in_target,
 };
 use crate::cli::RequestError;
 
 const NO_SENTINEL: &str = "the target has no Sentinel policies; restrict these clients with ACL policies";
 
 /// Folders with items that Keystead does not have, and the reason for the report.
-const UNSUPPORTED: [(&str, &str); 3] = [
+const UNSUPPORTED: [(&str, &str); 4] = [
+    ("sys/config/ui/headers/", "the web console of the target has no custom headers"),
     ("sys/policies/egp/", NO_SENTINEL),
     ("sys/policies/rgp/", NO_SENTINEL),
     ("sys/namespaces/", "a child namespace is copied by a run with -namespace"),
 ];
 
 /// Settings of the whole server, which are compared.
-const SERVER_SETTINGS: [&str; 2] = ["sys/config/cors", "sys/quotas/config"];
+const SERVER_SETTINGS: [&str; 4] =
+    ["sys/config/cors", "sys/quotas/config", "sys/rotate/config", "sys/storage/raft/autopilot/configuration"];
+
+/// The request headers that audit entries have.
+const AUDITED_HEADERS: &str = "sys/config/auditing/request-headers";
+
+/// The headers that Vault audits by default, except in older versions.
+const DEFAULT_HEADERS: [&str; 3] = ["correlation-id", "x-correlation-id", "user-agent"];
 
 /// Paths that only Keystead has, and that it exempts from rate limits.
 const OWN_EXEMPT_PATHS: [&str; 4] =
@@ -33,6 +45,7 @@ impl Migration<'_, '_> {
     pub async fn report_uncopied(&self) -> Result<(), RequestError> {
         let note = "tokens and leases are not copied; clients log in again";
         self.report.borrow_mut().add_note("auth/token/", note.to_owned());
+        self.note("*", "the creation times and the authors of objects are not copied");
         for (folder, reason) in UNSUPPORTED {
             for name in self.or_report(folder, self.source.list(folder)).await?.unwrap_or_default() {
                 self.report(&format!("{folder}{name}"), reason);
@@ -50,12 +63,56 @@ impl Migration<'_, '_> {
 
     async fn report_audit_devices(&self) -> Result<(), RequestError> {
         let existing = self.target.read("sys/audit").await?.unwrap_or_default();
+        // Each server has its own destination.
+        let options = |device: &Value| {
+            let mut options = object(&device["options"]);
+            options.retain(|name, _| !matches!(name.as_str(), "file_path" | "path" | "address"));
+            options.insert("type".to_owned(), device["type"].clone());
+            options
+        };
         for (path, device) in self.source.read("sys/audit").await?.unwrap_or_default() {
-            if !existing.contains_key(&path) {
-                let kind = text(&device, "type");
-                let reason = format!("audit devices are not copied; enable one of type {kind} in the target");
-                self.report(&format!("sys/audit/{path}"), reason);
+            let kind = text(&device, "type");
+            let reason = match existing.get(&path).map(|copy| differences(&options(&device), &options(copy)))
+            {
+                None => format!("audit devices are not copied; enable one of type {kind} in the target"),
+                Some(differing) if differing.is_empty() => continue,
+                Some(differing) => format!("{}; enable the device again", describe_differences(&differing)),
+            };
+            self.report(&format!("sys/audit/{path}"), reason);
+        }
+        Ok(())
+    }
+
+    /// Copies the list of the request headers that audit entries have.
+    pub async fn copy_audited_headers(&self) -> Result<(), RequestError> {
+        let folder = format!("{AUDITED_HEADERS}/");
+        if !self.selection.reaches(&folder) {
+            return Ok(());
+        }
+        let both = async {
+            Ok((self.source.read(AUDITED_HEADERS).await?, self.target.read(AUDITED_HEADERS).await?))
+        };
+        // A child namespace does not have this path.
+        let Some((Some(source), Some(target))) = self.or_report(&folder, both).await? else { return Ok(()) };
+        let [source, target] = [source, target].map(|fields| object(&Value::from(fields)["headers"]));
+        let row = self.add_row("audited headers", &folder);
+        for name in source.keys().chain(target.keys()).collect::<BTreeSet<_>>() {
+            let (path, wanted, found) = (format!("{folder}{name}"), source.get(name), target.get(name));
+            let is_built_in =
+                DEFAULT_HEADERS.contains(&name.as_str()) && (wanted.is_none() || wanted == found);
+            if is_built_in || !self.selection.contains(&path) {
+                continue;
             }
+            let copy = async {
+                let Some(wanted) = wanted else { return Ok(only_in_target(true)) };
+                let change = match found {
+                    None => Change::Add(MISSING),
+                    Some(found) if found == wanted => return Ok(CopyResult::Unchanged),
+                    Some(_) => Change::Replace("the target has another value of hmac".to_owned()),
+                };
+                self.apply(&path, change, self.target.write(&path, wanted)).await
+            };
+            self.count(row, &path, copy).await?;
         }
         Ok(())
     }

@@ -124,6 +124,9 @@ async fn the_source_is_changed_only_with_the_flag() {
     vault.write("transit/keys/closed", json!({})).await;
     vault.write("transit/keys/exported", json!({ "exportable": true })).await;
     vault.write("transit/keys/open", json!({ "exportable": true, "allow_plaintext_backup": true })).await;
+    // An earlier migration can have set the switches of a key that has a backup.
+    read(source, "transit/backup/open").await;
+    vault.write("transit/keys/owned", json!({ "exportable": true, "allow_plaintext_backup": true })).await;
     let [closed, exported, open] = ["transit/keys/closed", "transit/keys/exported", "transit/keys/open"];
 
     let (code, report) = run("root", &[EXPORT, "-dry-run"]).await;
@@ -132,15 +135,68 @@ async fn the_source_is_changed_only_with_the_flag() {
     let outcome = run("root", &[]).await;
     assert_to_do(&outcome, &[(closed, EXPORT), (exported, EXPORT)]);
     assert!(reason(&outcome.1, open).contains("are off in the target"), "{:#}", outcome.1);
-    assert_eq!(list(target, "transit/keys").await, ["open"]);
+    assert_eq!(list(target, "transit/keys").await, ["open", "owned"]);
+    assert_eq!(switches(target, "owned").await, [true, true]);
 
     let outcome = run(&read_only_token(&vault).await, &[EXPORT, "-path=transit/"]).await;
     let remedy = "needs `update` on transit/keys/";
-    assert_to_do(&outcome, &[(closed, remedy), (exported, remedy), (open, "needs `update` on encrypt")]);
+    assert_to_do(
+        &outcome,
+        &[
+            (closed, remedy),
+            (exported, remedy),
+            (open, "needs `update` on encrypt"),
+            ("transit/keys/owned", "needs `update` on encrypt"),
+        ],
+    );
     assert_to_do(&run("root", &[EXPORT, "-path=transit/keys/exported"]).await, &[]);
     assert_eq!(switches(source, "closed").await, [false, false]);
     assert_eq!(switches(target, "exported").await, [true, false]);
     assert_eq!(switches(target, "open").await, [false, false]);
+}
+
+#[tokio::test]
+#[ignore = "tests/run --all: needs HashiCorp Vault"]
+async fn keys_stay_unexportable_if_the_target_refuses_them() {
+    let vault = with_transit(Vault::start().await).await;
+    let cluster = Box::pin(one_node().ready()).await.unwrap();
+    let (source, target) = (&vault.client, &cluster.at(0).client());
+    for name in ["refused", "accepted"] {
+        vault.write(&format!("transit/keys/{name}"), json!({})).await;
+    }
+    let policy = r#"
+        path "*" { capabilities = ["create", "read", "update", "list", "sudo"] }
+        path "transit/restore/refused" { capabilities = ["deny"] }"#;
+    write(target, "sys/policies/acl/migration", json!({ "policy": policy })).await;
+    let created = target.call("POST", "auth/token/create", Some(&json!({ "policies": ["migration"] }))).await;
+    let token = created.unwrap().json()["auth"]["client_token"].take();
+    let cli = cluster.cli(0).with("VAULT_FROM_TOKEN", "root").with("VAULT_TOKEN", token.as_str().unwrap());
+    let from = format!("-from={}", vault.address);
+    let output =
+        cli.run(&["migrate", "vault", &from, "-format=json", "-path=transit/", EXPORT]).await.unwrap();
+
+    let outcome = (output.code, serde_json::from_str(&output.stdout).unwrap());
+    assert_to_do(&outcome, &[("transit/keys/refused", "the target refuses transit/restore/refused")]);
+    assert_eq!(outcome.1["made_exportable"], json!(["transit/keys/accepted"]));
+    assert_eq!(switches(source, "refused").await, [false; 2]);
+}
+
+#[tokio::test]
+#[ignore = "tests/run --all: needs HashiCorp Vault"]
+async fn a_trim_in_the_source_is_reported() {
+    let vault = with_transit(Vault::start().await).await;
+    let cluster = Box::pin(one_node().ready()).await.unwrap();
+    let (source, target) = (&vault.client, &cluster.at(0).client());
+    let run = async || Box::pin(migrate(&vault, &cluster, "root", &[EXPORT])).await;
+    encrypt(source, "a").await;
+    rotate(source, "a").await;
+    configure(source, "a", json!({ "min_decryption_version": 2, "min_encryption_version": 2 })).await;
+    assert_to_do(&run().await, &[]);
+    let trim = json!({ "min_available_version": 2 });
+    vault.write("transit/keys/a/trim", trim.clone()).await;
+    assert_to_do(&run().await, &[("transit/keys/a", "destroyed the versions below 2")]);
+    write(target, "transit/keys/a/trim", trim).await;
+    assert_to_do(&run().await, &[]);
 }
 
 #[tokio::test]

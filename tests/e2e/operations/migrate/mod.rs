@@ -381,8 +381,15 @@ async fn newer_data_are_replaced_only_by_name() {
     for key in ["newer", "both", "labelled"] {
         put(source, key, "1").await;
     }
-    let would_copy =
-        ["sys/mounts/kv1/", "kv1/a", "kv1/a/b", "secret/newer", "secret/both", "secret/labelled"];
+    let would_copy = [
+        "sys/mounts/secret/",
+        "sys/mounts/kv1/",
+        "kv1/a",
+        "kv1/a/b",
+        "secret/newer",
+        "secret/both",
+        "secret/labelled",
+    ];
     assert_to_do(&run(&["-dry-run"]).await, &would_copy.map(|path| (path, "would be copied")));
     assert!(read(target, "sys/mounts").await["kv1/"].is_null() && get(target, "newer", 1).await.is_null());
     assert_to_do(&run(&["-path=kv1/a"]).await, &[]);
@@ -549,6 +556,9 @@ async fn every_restriction_is_copied_or_an_item_to_do() {
         ("auth/approle/role/web", role),
         ("auth/approle/login", json!({ "role_id": "hunter2" })),
         ("sys/quotas/config", json!({ "rate_limit_exempt_paths": ["sys/health"] })),
+        ("sys/mounts/secret/tune", json!({ "description": "passwords" })),
+        ("sys/config/auditing/request-headers/X-Team", json!({ "hmac": true })),
+        ("sys/rotate/config", json!({ "interval": "48h" })),
         ("sys/config/cors", json!({ "allowed_origins": "https://a.example" })),
     ] {
         vault.write(path, body).await;
@@ -565,6 +575,7 @@ async fn every_restriction_is_copied_or_an_item_to_do() {
         ("auth/cert/crls/ca", "write it to the target"),
         ("identity/mfa/login-enforcement/all", "TOTP secrets cannot be read"),
         ("sys/quotas/config", "rate_limit_exempt_paths"),
+        ("sys/rotate/config", "interval"),
         ("sys/config/cors", "allowed_origins"),
         ("sys/config/state/sanitized", "set max_lease_ttl = \"3600000s\""),
         ("sys/config/state/sanitized", "user_lockout"),
@@ -581,6 +592,8 @@ async fn every_restriction_is_copied_or_an_item_to_do() {
         .await;
     assert_eq!(created.unwrap().json()["auth"]["lease_duration"], 8 * 3600);
     assert_eq!(read(target, "sys/mounts/secret/tune").await["max_lease_ttl"], 7200);
+    assert_eq!(read(target, "sys/mounts/secret").await["description"], "passwords");
+    assert_eq!(read(target, "sys/config/auditing/request-headers").await["headers"]["x-team"]["hmac"], true);
     assert_eq!(read(target, "sys/auth/userpass/tune").await["user_lockout_threshold"], 3);
 
     // The operator's user and CRL lack restrictions, and the source changes its settings.
