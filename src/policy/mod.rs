@@ -30,3 +30,4 @@ pub(crate) use store::PolicyEpoch;
 #[cfg(test)]
 pub(crate) use store::PolicyText;
 pub use store::exists;
+pub use template::{Resolved, resolved};

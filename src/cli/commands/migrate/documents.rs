@@ -31,10 +31,13 @@ pub type Fields = Map<String, Value>;
 impl Migration<'_, '_> {
     /// Copies ACL policies and password policies to the target.
     pub async fn copy_policies(&self) -> Result<(), RequestError> {
+        let mounts = self.source.read("sys/mounts").await?.unwrap_or_default();
+        let transit = mounts.iter().filter(|(_, mount)| mount["type"] == "transit");
+        let transit: Vec<&str> = transit.map(|(path, _)| path.as_str()).collect();
         let row = self.add_row("policies", "sys/policies/acl/");
         for path in self.selected_items("sys/policies/acl/").await? {
             if !BUILT_IN_POLICIES.contains(&path.trim_start_matches("sys/policies/acl/")) {
-                self.count(row, &path, self.copy_policy(&path)).await?;
+                self.count(row, &path, self.copy_policy(&path, &transit)).await?;
             }
         }
         self.copy_folder("password policies", "sys/policies/password/").await
@@ -97,15 +100,25 @@ impl Migration<'_, '_> {
         Ok(paths.filter(|path| self.selection.contains(path)).collect())
     }
 
-    async fn copy_policy(&self, path: &str) -> Result<CopyResult, RequestError> {
-        let source = document(&self.source, path).await?.as_ref().and_then(rules);
-        if path == DEFAULT_POLICY
-            && source.is_some()
-            && source == document(&self.target, path).await?.as_ref().and_then(rules)
-        {
-            return Ok(CopyResult::Unchanged);
+    /// Copies an ACL policy. `transit` has the paths of the transit mounts.
+    async fn copy_policy(&self, path: &str, transit: &[&str]) -> Result<CopyResult, RequestError> {
+        let (mut source, target) = (document(&self.source, path).await?, document(&self.target, path).await?);
+        if let Some(Value::String(text)) = source.as_mut().and_then(|fields| fields.get_mut("policy")) {
+            self.replace_accessors(path, text);
         }
-        self.copy_with_templates(path, "policy").await
+        if let Some(wanted) = source.as_ref().and_then(rules) {
+            // The operator may allow slashes in the target. Vault does not have this argument.
+            let plain = |rule: &Rule| Rule { allows_slashes: false, ..rule.clone() };
+            let equivalent = target.as_ref().and_then(rules).filter(|found| {
+                (path == DEFAULT_POLICY || found.iter().any(|rule| rule.allows_slashes))
+                    && found.iter().map(plain).eq(wanted.iter().map(plain))
+            });
+            self.check_rules(path, equivalent.as_ref().unwrap_or(&wanted), transit);
+            if equivalent.is_some() {
+                return Ok(CopyResult::Unchanged);
+            }
+        }
+        self.copy_fields(path, path, source, target).await
     }
 
     /// Copies the settings of a user that the operator has created in the target.

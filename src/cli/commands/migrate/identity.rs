@@ -79,7 +79,7 @@ impl Migration<'_, '_> {
     }
 
     /// Copies a document whose `field` has templates. Reports those that will have another value.
-    pub async fn copy_with_templates(&self, path: &str, field: &str) -> Result<CopyResult, RequestError> {
+    async fn copy_with_templates(&self, path: &str, field: &str) -> Result<CopyResult, RequestError> {
         let mut source = document(&self.source, path).await?;
         if let Some(Value::String(content)) = source.as_mut().and_then(|fields| fields.get_mut(field)) {
             self.replace_accessors(path, content);
@@ -87,7 +87,8 @@ impl Migration<'_, '_> {
         self.copy_fields(path, path, source, document(&self.target, path).await?).await
     }
 
-    fn replace_accessors(&self, path: &str, content: &mut String) {
+    /// Replaces the accessors in templates with those of the target, and reports all others.
+    pub fn replace_accessors(&self, path: &str, content: &mut String) {
         let template = |accessor: &str| format!("identity.entity.aliases.{accessor}.");
         for (accessor, SourceMount { path: mount, target_accessor, .. }) in self.accessors.borrow().iter() {
             if let Some(new) = target_accessor {
@@ -181,6 +182,9 @@ impl Migration<'_, '_> {
             return Ok(only_in_target(!target.is_null()));
         };
         self.report_unknown(&path, &source, &KNOWN_FIELDS);
+        if kind == "entity" {
+            self.check_template_values(&source).await?;
+        }
         let mut fields = writable(&source);
         let differing = differences(&fields, &writable(&target));
         let mut result = CopyResult::Unchanged;

@@ -16,6 +16,7 @@
 //! - [`documents`] copies policies, roles and quotas.
 //! - [`identity`] copies entities and groups, [`aliases`] their aliases, and [`mfa`] login MFA.
 //! - [`logins`] copies the methods that ask other servers.
+//! - [`rules`] reports the rules of policies that grant something else in the target.
 //! - [`uncopied`] reports restrictions of the source that this command does not copy.
 //! - [`selection`] has the paths of `-path`.
 //! - [`report`] counts what was copied and lists what was not.
@@ -30,6 +31,7 @@ mod mfa;
 mod mounts;
 mod report;
 mod round_trip;
+mod rules;
 mod selection;
 mod transit;
 mod uncopied;
@@ -49,6 +51,7 @@ use crate::{
         Command, Flag, Invocation, Kind, Outcome, RequestError, RequestMode, Ui, settings::ConnectionSettings,
     },
     client::{Address, Cause, Client, ClientConfig, Scheme, Token},
+    policy::Rule,
 };
 use api::Api;
 use report::Report;
@@ -176,6 +179,8 @@ struct Migration<'a, 'u> {
     accessors: RefCell<BTreeMap<String, identity::SourceMount>>,
     /// The groups of the source that this pass has read, without their entities, by their ids.
     groups: RefCell<BTreeMap<String, Value>>,
+    /// The templated rules that are not reported yet, each with the name of its policy.
+    templated: RefCell<Vec<(String, Rule)>>,
     has_written: Cell<bool>,
     report: RefCell<Report>,
     display: RefCell<(&'a mut Ui<'u>, ProgressDisplay)>,
@@ -207,6 +212,7 @@ fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
         pass: Cell::new(if is_dry_run { Pass::DryRun } else { Pass::Copy }),
         accessors: RefCell::default(),
         groups: RefCell::default(),
+        templated: RefCell::default(),
         has_written: Cell::new(false),
         report: RefCell::default(),
         display: RefCell::new((&mut *invocation.ui, ProgressDisplay::new("Checked"))),

@@ -7,7 +7,7 @@ use base64::{
 use keystead_chaos::Client;
 use serde_json::{Value, json};
 
-use super::{Vault, assert_to_do, delete, list, migrate, read, read_only_token, total, write};
+use super::{Vault, assert_to_do, delete, list, migrate, read, read_only_token, reason, total, write};
 use crate::common::one_node;
 
 async fn create(vault: &Vault, kind: &str, fields: Value) -> String {
@@ -297,4 +297,51 @@ async fn a_deny_of_an_external_group_applies_at_other_mounts() {
     assert_to_do(&run(&[]).await, &[(&entity, "other external groups")]);
     assert_to_do(&run(&["-force", "-path=identity/"]).await, &[]);
     assert_eq!(status(&ann, "secret/data/a").await, 200);
+}
+
+#[tokio::test]
+#[ignore = "tests/run --all: needs HashiCorp Vault"]
+async fn rules_with_another_effect_are_listed() {
+    let vault = Vault::start().await;
+    let cluster = Box::pin(one_node().ready()).await.unwrap();
+    let target = cluster.at(0).client();
+    let run = async || Box::pin(migrate(&vault, &cluster, "root", &[])).await;
+    let (approle, ldap) = (enable(&vault, "approle").await, enable(&vault, "ldap").await);
+    vault.write("sys/mounts/transit", json!({ "type": "transit" })).await;
+    let entity = add_client(&vault, &approle, "ci").await;
+    let metadata = json!({ "project": "acme/shop", "teams": "a,b" });
+    vault.write(&entity, json!({ "metadata": metadata, "policies": "strict" })).await;
+    let user = format!("kv/{{{{identity.entity.aliases.{ldap}.metadata.name}}}}");
+    for (name, path, capabilities) in [
+        ("app", "secret/data/{{identity.entity.metadata.project}}/*", json!(["read"])),
+        ("teams", "kv/{{identity.entity.metadata.teams}}", json!(["read"])),
+        ("strict", "kv/{{identity.entity.metadata.none}}", json!(["deny"])),
+        ("people", user.as_str(), json!(["read"])),
+        ("keys", "transit/*", json!(["update", "sudo"])),
+        ("encrypt", "transit/*", json!(["update"])),
+    ] {
+        let policy = format!("path \"{path}\" {{\ncapabilities = {capabilities}\n}}");
+        vault.write(&format!("sys/policies/acl/{name}"), json!({ "policy": policy })).await;
+    }
+    vault.write("secret/data/acme/shop/db", json!({ "data": { "a": "b" } })).await;
+    let expected = [
+        ("sys/policies/acl/app", "allow_slashes_in_identity_templates"),
+        ("sys/policies/acl/teams", "grants nothing"),
+        ("sys/policies/acl/strict", "denies all values"),
+    ];
+    let outcome = run().await;
+    assert_to_do(&outcome, &expected);
+    let note = |name: &str| reason(&outcome.1, &format!("sys/policies/acl/{name}"));
+    assert!(
+        note("people").contains("LDAP") && note("keys").contains("transit/kes/policies/"),
+        "{:#}",
+        outcome.1
+    );
+    assert_eq!([note("encrypt"), note("default")], ["", ""]);
+
+    let policy = read(&target, expected[0].0).await["policy"].take();
+    let policy = policy.as_str().unwrap().replace("\n}", "\nallow_slashes_in_identity_templates = true\n}");
+    write(&target, expected[0].0, json!({ "policy": policy })).await;
+    assert_to_do(&run().await, &expected[1..]);
+    assert_eq!(status(&log_in(&target, "ci").await, "secret/data/acme/shop/db").await, 200);
 }
