@@ -30,6 +30,7 @@ use crate::{
         lockout::{self, FailedLogins},
         login_response, reads, renew_groups, route, writes,
     },
+    identity::fold_alias,
     logical::{
         ApiError, HandlerResult,
         Operation::{Read, Update},
@@ -204,10 +205,14 @@ fn login(request: &EngineRequest<'_>, fields: LoginFields, view: &mut MountView)
         store_password(sent, &fields.password, &params, request, view)?;
     }
     let mut alias_metadata = directory.config.alias_metadata.clone();
-    alias_metadata.insert("name".to_owned(), user.username.clone());
+    // As in Vault, templates get the username in lower case.
+    let settings = &directory.config.settings;
+    let spelled = |name: &str| if settings.case_sensitive_names { name.to_owned() } else { fold_alias(name) };
+    let alias = if settings.username_as_alias { spelled(&user.alias) } else { user.alias };
+    alias_metadata.insert("name".to_owned(), spelled(&user.username));
     alias_metadata.insert("rawUsername".to_owned(), user.username);
-    alias_metadata.insert("effectiveUsername".to_owned(), user.alias.clone());
-    login_response(request, Login { alias: user.alias, alias_metadata, groups, token }, view)
+    alias_metadata.insert("effectiveUsername".to_owned(), alias.clone());
+    login_response(request, Login { alias, alias_metadata, groups, token }, view)
 }
 
 /// Returns the one error for an unknown user, a wrong password and a lockout.

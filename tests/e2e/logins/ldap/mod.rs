@@ -62,6 +62,22 @@ async fn single_node() -> Cluster {
 
 #[tokio::test]
 #[ignore = "tests/run --all: needs slapd"]
+async fn templates_get_the_username_in_lower_case() {
+    let cluster = single_node().await;
+    let Some(mut slapd) = Slapd::start(&cluster, "").await else { return };
+    let node = cluster.at(0);
+    let entry = "dn: uid=bob,ou=people,dc=example,dc=org\nchangetype: modify\n";
+    slapd.modify(&format!("{entry}replace: sAMAccountName\nsAMAccountName: RDoe\n")).await;
+    enable(node, slapd.config()).await;
+    configure(node, json!({ "userattr": "sAMAccountName", "username_as_alias": true })).await;
+    let id = login(node, "rdoe", "pw-bob").await["entity_id"].take();
+    let entity = write(node, "identity/lookup/entity", json!({ "id": id })).await.data();
+    let alias = &entity["aliases"][0];
+    assert_eq!([&alias["name"], &alias["metadata"]["name"]], ["rdoe", "rdoe"]);
+}
+
+#[tokio::test]
+#[ignore = "tests/run --all: needs slapd"]
 async fn each_way_to_find_a_user_has_one_entity_for_all_spellings() {
     let cluster = single_node().await;
     let Some(slapd) = Slapd::start(&cluster, "").await else { return };
