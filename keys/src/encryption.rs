@@ -142,7 +142,8 @@ fn seal(
     // The derived bytes are the cipher key, the nonce key without associated data, and the one with.
     let nonce_key = |index: usize| {
         let start = cipher.key.len() + index * NONCE_KEY_BYTES;
-        let derived = hkdf_sha256(version.stored().expose()?, &[], options.context, start + NONCE_KEY_BYTES)?;
+        let derived =
+            hkdf_sha256(&version.stored().vault_key()?, &[], options.context, start + NONCE_KEY_BYTES)?;
         Ok::<_, Error>(Secret::new(derived[start..].to_vec()))
     };
     let nonce = match convergence(key, version) {
@@ -176,10 +177,10 @@ fn open(key: &Key, version: &Version, body: &[u8], options: &CipherOptions<'_>) 
 }
 
 fn cipher_key(key: &Key, version: &Version, context: &[u8]) -> Result<Secret, Error> {
-    let material = version.stored().expose()?;
+    let material = version.stored().vault_key()?;
     match key.kdf {
-        Some(kdf) => derive(kdf, material, context, material.len()),
-        None => Ok(Secret::new(material.to_vec())),
+        Some(kdf) => derive(kdf, &material, context, material.len()),
+        None => Ok(material),
     }
 }
 

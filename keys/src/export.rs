@@ -89,7 +89,7 @@ pub fn export(key: &Key, version: &Version, kind: ExportKind) -> Result<SecretTe
         }
         _ if stored.is_public_only() => SecretText::default(),
         _ if key_type.is_asymmetric() => private_key_text(version.private_key()?)?,
-        _ => SecretText::new(BASE64.encode(stored.expose()?)),
+        _ => SecretText::new(BASE64.encode(stored.vault_key()?)),
     };
     // Vault keeps the last line break of a PEM block only for RSA.
     if key_type.family() == Family::Ecdsa && text.ends_with('\n') {
@@ -102,7 +102,7 @@ pub fn export(key: &Key, version: &Version, kind: ExportKind) -> Result<SecretTe
 pub fn wrap_key(version: &Version, destination: &Version, hash: OaepHash) -> Result<String, Error> {
     ensure!(destination.stored().key_type.is_rsa(), "unsupported key type in use; must be a rsa key");
     ensure!(version.stored().hsm_object().is_none(), "a key in an HSM cannot be exported");
-    wrap(version.stored().expose()?, destination.stored().public_key()?, hash)
+    wrap(&version.stored().vault_key()?, destination.stored().public_key()?, hash)
 }
 
 /// Wraps key material for the endpoint `import` of a server, which has given its wrapping key.

@@ -118,7 +118,7 @@ fn fuzz_wrapped_keys() {
     let samples = vec![decoded(&wrap_key(&KEYS[1].1, wrapping_key(), OaepHash::Sha256).unwrap())];
     check!(samples, BOUNDS, |input: &[u8]| {
         let material = accepted(unwrap_key(wrapping_key(), input, OaepHash::Sha256));
-        assert!(material.is_none_or(|material| *material == [0; 32]));
+        assert!(material.is_none_or(|material| material == KEYS[1].1.stored().vault_key().unwrap()));
     });
 }
 

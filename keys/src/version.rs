@@ -16,10 +16,14 @@ use crate::{
     private_key::PrivateKey,
     public_key::PublicKey,
     random_id,
+    symmetric::hkdf_sha256,
 };
 
 /// Sizes of a key of type `hmac`.
 pub(crate) const HMAC_KEY_BYTES: RangeInclusive<usize> = 32..=512;
+
+/// The `info` of HKDF for [`StoredVersion::vault_key`].
+const VAULT_KEY_LABEL: &[u8] = b"keystead vault key 1";
 
 /// The record of one version of a key.
 #[derive(Clone, Encode, Decode)]
@@ -148,7 +152,7 @@ impl StoredVersion {
             (Some(a), Some(b)) => equal(a, b),
             (a, b) => a.is_none() && b.is_none(),
         };
-        self.key_type == other.key_type && same_key && same_hmac_key
+        self.key_type == other.key_type && self.from_kes == other.from_kes && same_key && same_hmac_key
     }
 
     /// Whether only the public key was imported.
@@ -200,6 +204,18 @@ impl StoredVersion {
         match &self.material {
             Material::Local(key) => Ok(&key.0),
             _ => Err(self.missing_material()),
+        }
+    }
+
+    /// Returns the material that Vault's formats use: ciphertexts, exports and backups.
+    ///
+    /// For a key from KES, it is a derived key. KES uses its key in HChaCha20, where one block of
+    /// ChaCha20's key stream would reveal a message key, and let a client forge ciphertexts.
+    pub(crate) fn vault_key(&self) -> Result<Secret, Error> {
+        let material = self.expose()?;
+        match self.from_kes {
+            true => hkdf_sha256(material, &[], VAULT_KEY_LABEL, material.len()),
+            false => Ok(Secret::new(material.to_vec())),
         }
     }
 

@@ -45,13 +45,14 @@ pub(super) fn encode(key: &Key, stored: &StoredVersion) -> Result<Entry, Error> 
             id: format_id(&stored.id),
             nonce_covers_associated_data: stored.convergence == Convergence::PlaintextAndAssociatedData,
             from_kes: stored.from_kes,
+            kes_key: stored.from_kes.then(|| stored.expose().map(Bytes::copy_of)).transpose()?,
         }),
         ..Default::default()
     };
     if stored.key_type.is_asymmetric() {
         encode_key_pair(&Version::parse(stored.clone())?, &mut entry)?;
     } else {
-        entry.key = Some(Bytes::copy_of(stored.expose()?));
+        entry.key = Some(Bytes(stored.vault_key()?));
     }
     Ok(entry)
 }
@@ -88,9 +89,12 @@ fn encode_key_pair(version: &Version, entry: &mut Entry) -> Result<(), Error> {
 pub(super) fn decode(policy: &Policy, key_type: KeyType, entry: &Entry) -> Result<StoredVersion, Error> {
     // Old releases of Vault have only the time in seconds.
     let created_ms = if entry.time.0 > 0 { entry.time.0 } else { u64::from(entry.creation_time) * 1_000 };
+    let extras = entry.keystead.as_ref();
     let mut version = match key_type.family() {
         Family::Aead | Family::Hmac => {
-            StoredVersion::import(key_type, non_empty(&entry.key).unwrap_or_default(), created_ms)
+            let kes_key =
+                extras.filter(|extras| extras.from_kes).and_then(|extras| non_empty(&extras.kes_key));
+            StoredVersion::import(key_type, kes_key.or(non_empty(&entry.key)).unwrap_or_default(), created_ms)
         }
         Family::Ecdsa => decode_ecdsa(key_type, entry, created_ms),
         Family::Rsa => decode_rsa(key_type, entry, created_ms),
@@ -100,7 +104,6 @@ pub(super) fn decode(policy: &Policy, key_type: KeyType, entry: &Entry) -> Resul
         non_empty(&entry.hmac_key).filter(|_| key_type != KeyType::Hmac).map(KeyBytes::copy_of);
     version.certificate_chain = entry.certificate_chain.iter().flatten().map(|der| der.0.to_vec()).collect();
     check_chain(&version)?;
-    let extras = entry.keystead.as_ref();
     if policy.convergent_encryption {
         let number =
             if entry.convergent_version != 0 { entry.convergent_version } else { policy.convergent_version };

@@ -145,6 +145,9 @@ pub(super) struct VersionExtras {
     pub id: String,
     pub nonce_covers_associated_data: bool,
     pub from_kes: bool,
+    /// The key of KES. The entry has the key that is derived from it, which Vault can use.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub kes_key: Option<Bytes>,
 }
 
 impl Backup {

@@ -1,9 +1,10 @@
 //! The formats that Vault lacks: envelopes, ciphertexts of KES, and signatures of wallets.
 
+use chacha20poly1305::{AeadInOut, ChaCha20Poly1305, KeyInit};
 use k256::ecdsa::{RecoveryId, Signature, VerifyingKey};
 use keystead_keys::*;
 
-use crate::{TestKey, assert_refused, base64, unbase64};
+use crate::{TestKey, assert_refused, base64, shared_version, unbase64};
 
 const ENVELOPE: CipherOptions<'static> = CipherOptions {
     context: b"",
@@ -101,6 +102,63 @@ fn ciphertexts_of_kes_decrypt_only_with_keys_from_kes() {
         let plain = TestKey::with_version(StoredVersion::import(cipher.key_type(), material, 0).unwrap());
         assert_refused(plain.decrypt(ciphertext, &options), "invalid ciphertext: no prefix");
     }
+}
+
+/// Forges a ciphertext of KES from one block of the key stream of `source`.
+///
+/// HChaCha20 is a part of that block, minus the known words of ChaCha20's input.
+fn forge_kes_ciphertext(source: &TestKey, plaintext: &[u8]) -> String {
+    let known = unbase64(&source.encrypt(&[0; 64], &Default::default()).unwrap()["vault:v1:".len()..]);
+    let (nonce, block) = known.split_at(12);
+    let iv = [&1_u32.to_le_bytes()[..], nonce].concat();
+    let (output, input) = ([&block[..16], &block[48..64]].concat(), [&b"expand 32-byte k"[..], &iv].concat());
+    let word = |bytes: &[u8]| u32::from_le_bytes(bytes.try_into().unwrap());
+    let words = output.chunks(4).zip(input.chunks(4));
+    let message_key: Vec<u8> = words.flat_map(|(a, b)| word(a).wrapping_sub(word(b)).to_le_bytes()).collect();
+    let mut data = plaintext.to_vec();
+    let cipher = ChaCha20Poly1305::new_from_slice(&message_key).unwrap();
+    let tag = cipher.encrypt_inout_detached(&[0_u8; 12].into(), &[], data.as_mut_slice().into()).unwrap();
+    base64([&data[..], &tag[..], &iv, &[0; 12]].concat())
+}
+
+#[test]
+fn known_plaintext_forges_no_ciphertext_of_kes() {
+    let plain = CipherOptions::default();
+    let import = |material: &[u8]| {
+        TestKey::with_version(StoredVersion::import(KeyType::ChaCha20Poly1305, material, 0).unwrap())
+    };
+    let key = TestKey::with_version(StoredVersion::from_kes(KesCipher::ChaCha20, &[7; 32], None, 0).unwrap());
+    // The forgery works if Vault's format uses the key of KES itself.
+    assert_eq!(key.decrypt(&forge_kes_ciphertext(&import(&[7; 32]), b"forged"), &plain).unwrap(), b"forged");
+
+    let rsa = Version::parse(shared_version(KeyType::Rsa2048)).unwrap();
+    let wrapped = unbase64(&wrap_key(&key.latest(), &rsa, OaepHash::Sha256).unwrap());
+    // Vault ignores the fields of Keystead in a backup.
+    let in_vault = String::from_utf8(unbase64(&key.backup())).unwrap().replace("\"keystead\"", "\"other\"");
+    let ciphertext = key.encrypt(b"hello", &plain).unwrap();
+    for copy in [
+        key.clone(),
+        TestKey::restore(&key.backup()).unwrap(),
+        TestKey::restore(&base64(in_vault)).unwrap(),
+        import(&unbase64(&key.export(ExportKind::EncryptionKey).unwrap())),
+        import(&unwrap_key(&rsa, &wrapped, OaepHash::Sha256).unwrap()),
+    ] {
+        assert_eq!(copy.decrypt(&ciphertext, &plain).unwrap(), b"hello");
+        assert_refused(key.decrypt(&forge_kes_ciphertext(&copy, b"forged"), &plain), "authentication failed");
+    }
+}
+
+/// Clients store the ciphertexts, so the derivation of their keys must never change.
+#[test]
+fn key_from_kes_keeps_its_formats() {
+    let key = TestKey::with_version(StoredVersion::from_kes(KesCipher::Aes256, &[7; 32], None, 0).unwrap());
+    // Python's package `cryptography` computed this.
+    assert_eq!(
+        key.export(ExportKind::EncryptionKey).unwrap(),
+        "LYuVb7NUJ3qiRFXBfQfIInvht8hpK1lKPTz+13uGveI="
+    );
+    let envelope = key_of_sevens().encrypt(b"hello", &ENVELOPE).unwrap();
+    assert_eq!(key.decrypt(&envelope, &ENVELOPE).unwrap(), b"hello");
 }
 
 /// The key, the hash and the signature are the example of EIP-155.
