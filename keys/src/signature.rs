@@ -271,6 +271,11 @@ pub(crate) fn verify_ecdsa(
             Err(_) => return Err(Error::invalid("supplied signature is invalid")),
         },
     };
+    // Anyone can turn (r, s) into (r, n - s). Ethereum and Bitcoin accept only the lower s (EIP-2).
+    let has_low_s = |der: &[u8]| {
+        k256::ecdsa::Signature::from_der(der).is_ok_and(|signature| signature.normalize_s().is_none())
+    };
+    let der = der.filter(|der| key.key_type != KeyType::EcdsaSecp256k1 || has_low_s(der));
     let hashed = ecdsa_digest(key.key_type, hashed)?;
     let key = UnparsedPublicKey::new(key.verification_algorithm(), key.bytes);
     Ok(der.is_some_and(|der| key.verify_digest(&hashed, &der).is_ok()))

@@ -110,7 +110,7 @@ fn ecdsa() {
         (EcdsaSecp384r1Sha256, KeyType::EcdsaP384, Marshaling::Asn1),
         (EcdsaSecp384r1Sha3_512, KeyType::EcdsaP384, Marshaling::Asn1),
         (EcdsaSecp521r1Sha512P1363, KeyType::EcdsaP521, Marshaling::Jws),
-        (EcdsaSecp256k1Sha256, KeyType::EcdsaSecp256k1, Marshaling::Asn1),
+        (EcdsaSecp256k1Sha256Bitcoin, KeyType::EcdsaSecp256k1, Marshaling::Asn1),
     ] {
         let mut tally = Tally::default();
         for group in TestSet::load(name).unwrap().test_groups {
