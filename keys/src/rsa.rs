@@ -32,6 +32,10 @@ use crate::{
 pub(crate) const DECRYPTION_FAILED: &str =
     "failed to RSA decrypt the ciphertext: crypto/rsa: decryption error";
 
+/// The hash functions with which AWS-LC signs.
+const SIGNING_HASHES: [HashAlgorithm; 3] =
+    [HashAlgorithm::Sha256, HashAlgorithm::Sha384, HashAlgorithm::Sha512];
+
 /// The padding of an RSA ciphertext.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Padding {
@@ -202,7 +206,7 @@ pub(crate) fn sign(key: &RsaKeyPair, hashed: &[u8], options: &SignOptions<'_>) -
             .map(|bytes| all().map(|pss| pss.with_pss_salt_length(RsaPssSaltLength::Custom(bytes))))
             .collect()
     });
-    let hash = options.hash;
+    let (hash, hashed) = split_digest_info(options.hash, hashed)?;
     let (index, algorithm, pkcs1) = match hash {
         HashAlgorithm::Sha256 => (0, &digest::SHA256, &signature::RSA_PKCS1_SHA256),
         HashAlgorithm::Sha384 => (1, &digest::SHA384, &signature::RSA_PKCS1_SHA384),
@@ -229,8 +233,8 @@ pub(crate) fn hsm_input(
     hashed: &[u8],
     options: &SignOptions<'_>,
 ) -> Result<(HsmScheme, Vec<u8>), Error> {
-    let (key, hash) = (parse(key)?, options.hash);
-    if !matches!(hash, HashAlgorithm::Sha256 | HashAlgorithm::Sha384 | HashAlgorithm::Sha512) {
+    let (key, (hash, hashed)) = (parse(key)?, split_digest_info(options.hash, hashed)?);
+    if !SIGNING_HASHES.contains(&hash) {
         return Err(unsupported_hash(hash));
     }
     if hashed.len() != hash.size_bytes() {
@@ -243,6 +247,22 @@ pub(crate) fn hsm_input(
             (HsmScheme::RsaPss { hash, salt_len }, hashed.to_vec())
         }
     })
+}
+
+/// Returns the hash function and the hash to sign. With `none`, the input is a DigestInfo with both.
+fn split_digest_info(hash: HashAlgorithm, input: &[u8]) -> Result<(HashAlgorithm, &[u8]), Error> {
+    if hash != HashAlgorithm::None {
+        return Ok((hash, input));
+    }
+    for hash in SIGNING_HASHES {
+        if let Some(hashed) = input.strip_prefix(digest_info_prefix(hash)?.as_slice()) {
+            return Ok((hash, hashed));
+        }
+    }
+    Err(Error::invalid(
+        "RSA signing of raw data is not supported; with hash_algorithm=none, the input must be the \
+         DigestInfo of a sha2-256, sha2-384 or sha2-512 hash",
+    ))
 }
 
 fn unsupported_hash(hash: HashAlgorithm) -> Error {

@@ -191,6 +191,23 @@ fn wallet_key_signs_like_ethereum() {
 }
 
 #[test]
+fn rsa_signs_a_digest_info_like_its_hash() {
+    let key = TestKey::of_type(KeyType::Rsa2048);
+    let pkcs1 = SignOptions { scheme: RsaScheme::Pkcs1v15, prehashed: true, ..Default::default() };
+    let raw = SignOptions { hash: HashAlgorithm::None, ..pkcs1 };
+    for (hash, prefix, hashed) in [
+        (HashAlgorithm::Sha256, "3031300d060960864801650304020105000420", &[1; 32][..]),
+        (HashAlgorithm::Sha512, "3051300d060960864801650304020305000440", &[1; 64]),
+    ] {
+        let digest_info = [&hex::decode(prefix).unwrap()[..], hashed].concat();
+        let signature = key.sign(&digest_info, &raw).unwrap().signature;
+        assert_eq!(signature, key.sign(hashed, &SignOptions { hash, ..pkcs1 }).unwrap().signature);
+        assert!(key.verify(&digest_info, &signature, &raw).unwrap());
+        assert_refused(key.sign(hashed, &raw), "must be the DigestInfo");
+    }
+}
+
+#[test]
 fn malformed_text_gets_the_message_of_vault() {
     let key = TestKey::of_type(KeyType::Aes256Gcm96);
     for (ciphertext, message) in [

@@ -75,6 +75,9 @@ fn signatures_verify_and_deterministic_ones_are_equal() {
                     assert_eq!(own.signature, signature);
                 }
                 Ok(_) => {}
+                refused if options.hash == HashAlgorithm::None => {
+                    assert_refused(refused, "must be the DigestInfo")
+                }
                 refused => {
                     assert_refused(refused, &format!("RSA signing with hash_algorithm={}", options.hash))
                 }
