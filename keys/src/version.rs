@@ -178,6 +178,12 @@ impl StoredVersion {
         }
     }
 
+    /// Estimate of the size of the record.
+    pub fn size_bytes(&self) -> usize {
+        let material = self.expose().map_or(0, <[u8]>::len) + self.public_key.as_ref().map_or(0, Vec::len);
+        96 + material + self.certificate_chain.iter().map(Vec::len).sum::<usize>()
+    }
+
     pub(crate) fn from_private_key(key_type: KeyType, key: &PrivateKey, now_ms: u64) -> Result<Self, Error> {
         let material = Material::Local(KeyBytes(key.to_pkcs8()?));
         Ok(Self::new(key_type, material, Some(key.public_key().to_vec()), now_ms))

@@ -1,6 +1,9 @@
 //! The transit engine on a leader and a standby over one state.
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use keystead_keys::{Key, KeyOptions, KeyType, StoredVersion, encode_backup};
+use keystead_tls::issue::{create_ca, issue_certificate};
+use rustls::pki_types::{PrivateKeyDer, pem::PemObject as _};
 use serde_json::{Value, json};
 
 use super::{
@@ -260,6 +263,33 @@ async fn thousands_of_versions_reach_no_limit() {
     assert_eq!(post(&standby, "decrypt/old", encrypted).await["plaintext"], HELLO);
     delete(&root(&leader), "keys/old", json!({})).await.unwrap();
     assert_eq!(count_records(&leader, &["versions", &id]), 0);
+}
+
+#[tokio::test]
+async fn certificate_chains_do_not_stop_rotation() {
+    let (leader, standby) = cluster_with_key(json!({})).await;
+    let (ca, ca_key) = create_ca("test CA").unwrap();
+    let (leaf, private_key) = issue_certificate(&ca, &ca_key, &["signer".to_owned()], &[], 1).unwrap();
+    // All versions have the key of this certificate.
+    let private_key = PrivateKeyDer::from_pem_slice(private_key.as_bytes()).unwrap();
+    let version = StoredVersion::import(KeyType::EcdsaP256, private_key.secret_der(), 0).unwrap();
+    let options = KeyOptions { key_type: KeyType::EcdsaP256, allow_rotation: true, ..KeyOptions::default() };
+    let key = Key::imported("signer", options, &version, 0).unwrap();
+    let key = Key { latest_version: 12, deletion_allowed: true, ..key };
+    let backup = encode_backup(&key, &vec![version; 12]).unwrap();
+    post(&leader, "restore", json!({ "backup": backup.as_str() })).await;
+
+    let chain = leaf.clone() + &ca.repeat(160_000 / ca.len());
+    for (number, chain) in (1..=12).map(|number| (number, &chain)).chain([(12, &leaf)]) {
+        let body = json!({ "version": number, "certificate_chain": chain });
+        post(&leader, "keys/signer/set-certificate", body).await;
+        let exported = standby.data(&format!("transit/export/certificate-chain/signer/{number}")).await;
+        let certificates = |pem: &str| pem.matches("BEGIN").count();
+        assert_eq!(certificates(exported["keys"][number.to_string()].as_str().unwrap()), certificates(chain));
+    }
+    assert_eq!(post(&leader, "keys/signer/rotate", json!({})).await["latest_version"], 13);
+    delete(&root(&leader), "keys/signer", json!({})).await.unwrap();
+    assert_eq!(count_records(&leader, &["versions"]), 1);
 }
 
 #[tokio::test]

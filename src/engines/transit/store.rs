@@ -5,6 +5,7 @@
 //! | `key/<name>` | [`Key`]: settings and state, without key material |
 //! | `alias/<alias or id>` | the name of the key |
 //! | `versions/<id>/<page>` | up to 64 versions of the key, with their material |
+//! | `versions/<id>/<page>.<number>` | one version that did not fit into the bytes of its page |
 //!
 //! Pages keep every record small, and let one transaction restore thousands of versions.
 
@@ -38,6 +39,8 @@ pub const DELETE: &str = "delete";
 pub const PRUNE: &str = "prune";
 
 const VERSIONS_PER_PAGE: u32 = 64;
+/// Size up to which a page grows. Only versions with certificate chains reach it.
+const MAX_PAGE_BYTES: usize = 256 << 10;
 /// Maximum number of pages that [`prune`] changes in one transaction.
 const MAX_PRUNED_PAGES: usize = 32;
 
@@ -98,7 +101,11 @@ pub fn own_name(name: &str, view: &mut MountView) -> Result<Option<String>, ApiE
 
 /// Returns a version of a key. The caller has checked that the key has it.
 pub fn version(key: &Key, number: u32, view: &mut MountView) -> Result<Arc<Version>, ApiError> {
-    let page = view.cached::<Page>(&[VERSIONS, &format_id(&key.id), &page_name(number)])?;
+    let id = format_id(&key.id);
+    let page = match view.cached::<Page>(&[VERSIONS, &id, &page_name(number)])? {
+        Some(page) if page.0.contains_key(&number) => Some(page),
+        _ => view.cached::<Page>(&[VERSIONS, &id, &overflow_name(number)])?,
+    };
     let found = page.as_ref().and_then(|page| page.0.get(&number));
     let (stored, parsed) =
         found.ok_or_else(|| ApiError::internal("reading a transit key", &"a version is missing"))?;
@@ -134,10 +141,25 @@ pub fn put_versions(
     for (number, version) in versions {
         pages.entry(page_name(number)).or_default().0.insert(number, version);
     }
+    let records: BTreeSet<String> =
+        view.list(&[VERSIONS, &id])?.into_iter().map(|entry| entry.name).collect();
     for (name, new) in pages {
         let mut page: StoredPage = view.get(&[VERSIONS, &id, &name])?.unwrap_or_default();
-        page.0.extend(new.0);
-        view.put(&[VERSIONS, &id, &name], &page)?;
+        let mut is_changed = false;
+        for (number, version) in new.0 {
+            is_changed |= page.0.remove(&number).is_some();
+            let bytes: usize = page.0.values().chain([&version]).map(StoredVersion::size_bytes).sum();
+            let overflow = overflow_name(number);
+            if bytes > MAX_PAGE_BYTES || records.contains(&overflow) {
+                view.put(&[VERSIONS, &id, &overflow], &StoredPage([(number, version)].into()))?;
+            } else {
+                page.0.insert(number, version);
+                is_changed = true;
+            }
+        }
+        if is_changed {
+            put_page(&[VERSIONS, &id, &name], &page, view)?;
+        }
     }
     Ok(())
 }
@@ -213,7 +235,7 @@ pub fn prune(id: &str, view: &mut MountView) -> Result<(), ApiError> {
         let removed = page.0.iter().filter(|(number, _)| !is_kept(number));
         hsm::destroy_later(removed.map(|(_, version)| version), view)?;
         page.0.retain(|number, _| is_kept(number));
-        if page.0.is_empty() { view.delete(&path)? } else { view.put(&path, &page)? }
+        put_page(&path, &page, view)?;
     }
     Ok(())
 }
@@ -239,6 +261,15 @@ fn check_is_free(name: &str, view: &mut MountView) -> Result<(), ApiError> {
         )),
         None => Ok(()),
     }
+}
+
+/// Stores a page, or deletes it if it is empty.
+fn put_page(path: &[&str], page: &StoredPage, view: &mut MountView) -> Result<(), ApiError> {
+    if page.0.is_empty() { view.delete(path) } else { view.put(path, page) }
+}
+
+fn overflow_name(number: u32) -> String {
+    format!("{}.{number}", page_name(number))
 }
 
 fn page_name(number: u32) -> String {
