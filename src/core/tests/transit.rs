@@ -293,6 +293,24 @@ async fn certificate_chains_do_not_stop_rotation() {
 }
 
 #[tokio::test]
+async fn only_rsa_keys_refuse_an_unknown_signature_algorithm() {
+    let (leader, _standby) = cluster_with_key(json!({ "type": "rsa-2048" })).await;
+    let body = json!({ "input": HELLO, "signature_algorithm": "sha2-512" });
+    let refused = try_post(&root(&leader), "sign/k", body.clone()).await.unwrap_err();
+    assert_eq!(refused.to_string(), "unsupported rsa signature algorithm sha2-512");
+    for (key_type, operation, field) in [
+        ("ecdsa-p256", "sign", "signature"),
+        ("ed25519", "sign", "signature"),
+        ("aes256-gcm96", "hmac", "hmac"),
+    ] {
+        post(&leader, &format!("keys/{key_type}"), json!({ "type": key_type })).await;
+        let mut check = body.clone();
+        check[field] = post(&leader, &format!("{operation}/{key_type}"), body.clone()).await[field].take();
+        assert_eq!(post(&leader, &format!("verify/{key_type}"), check).await["valid"], true);
+    }
+}
+
+#[tokio::test]
 async fn merge_adds_versions_only_to_the_same_key() {
     let (leader, _standby) =
         cluster_with_key(json!({ "exportable": true, "allow_plaintext_backup": true })).await;

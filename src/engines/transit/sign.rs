@@ -3,7 +3,9 @@
 use std::sync::Arc;
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use keystead_keys::{self as algorithms, HashAlgorithm, Key, Secret, SignOptions, Versioned, decode_base64};
+use keystead_keys::{
+    self as algorithms, HashAlgorithm, Key, RsaScheme, Secret, SignOptions, Versioned, decode_base64,
+};
 use schemars::JsonSchema;
 use serde::Deserialize;
 
@@ -88,6 +90,7 @@ pub fn sign(
     };
     operation.run(request, &items, view, |key, item, view| {
         let (input, in_item, context): (InputFields, VersionField, ContextFields) = fields::parse(item)?;
+        let options = scheme.with_rsa_scheme(key, options)?;
         let number = key.version_to_sign(requested.key_version)?;
         in_item.check_is(number)?;
         if is_batch && input.input.is_none() {
@@ -150,7 +153,7 @@ pub fn verify(
     (input, _, _, scheme): (InputFields, VerifyFields, ContextFields, SchemeFields),
     view: &mut MountView,
 ) -> HandlerResult {
-    let (options, items) = (scheme.options(request, &input)?, Items::of(request)?);
+    let items = Items::of(request)?;
     let all = items.fields.len();
     let refusal = match (items.count_with("signature"), items.count_with("hmac")) {
         (signatures, 0) if signatures == all => {
@@ -160,12 +163,15 @@ pub fn verify(
                 is_public: true,
                 ..hmac_operation("verify")
             };
-            return operation
-                .run(request, &items, view, |key, item, view| signature_check(key, item, options, view));
+            let options = scheme.options(request, &input)?;
+            return operation.run(request, &items, view, |key, item, view| {
+                signature_check(key, item, scheme.with_rsa_scheme(key, options)?, view)
+            });
         }
         (0, hmacs) if hmacs == all => {
+            let hash = hash_algorithm(request, [&scheme.hash_algorithm, &input.algorithm])?;
             let job = |key: &Arc<Key>, item: &Item, view: &mut MountView| {
-                hmac_check(key, item, options.hash, items.is_batch, view)
+                hmac_check(key, item, hash, items.is_batch, view)
             };
             return hmac_operation("verify").run(request, &items, view, job);
         }
@@ -251,10 +257,23 @@ impl SchemeFields {
             context: &[],
             hash: hash_algorithm(request, [&self.hash_algorithm, &input.algorithm])?,
             prehashed: self.prehashed,
-            scheme: self.signature_algorithm.parse()?,
+            scheme: RsaScheme::default(),
             marshaling: or(&self.marshaling_algorithm, "asn1").parse()?,
             salt_length: or(&self.salt_length, "auto").parse()?,
         })
+    }
+
+    /// Adds `signature_algorithm` to the options. As in Vault, only RSA keys refuse an unknown one.
+    fn with_rsa_scheme(
+        &self,
+        key: &Key,
+        options: SignOptions<'static>,
+    ) -> Result<SignOptions<'static>, ApiError> {
+        match self.signature_algorithm.parse() {
+            Ok(scheme) => Ok(SignOptions { scheme, ..options }),
+            Err(error) if key.key_type.is_rsa() => Err(ApiError::from(error)),
+            Err(_) => Ok(options),
+        }
     }
 }
 
