@@ -75,7 +75,7 @@ pub enum ApiError {
     /// 415: the operation does not support the content type of the body.
     #[error("{0}")]
     UnsupportedMediaType(String),
-    /// 500: an internal error. The message contains no details.
+    /// 500: an internal error without details, or a refusal for which Vault has this status.
     #[error("{0}")]
     Internal(String),
     /// 503: only the leader can run the request, for example because its token has limited uses.

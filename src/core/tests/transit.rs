@@ -311,6 +311,13 @@ async fn only_rsa_keys_refuse_an_unknown_signature_algorithm() {
 }
 
 #[tokio::test]
+async fn refused_backup_has_the_status_of_vault() {
+    let (leader, _standby) = cluster_with_key(json!({ "exportable": true })).await;
+    let refused = root(&leader).call(Operation::Read, "transit/backup/k", json!({})).await;
+    assert_eq!(refused, Err(ApiError::Internal("plaintext backup is disallowed on the policy".to_owned())));
+}
+
+#[tokio::test]
 async fn merge_adds_versions_only_to_the_same_key() {
     let (leader, _standby) =
         cluster_with_key(json!({ "exportable": true, "allow_plaintext_backup": true })).await;

@@ -77,6 +77,10 @@ pub fn backup(request: &EngineRequest<'_>, _: NoFields, view: &mut MountView) ->
     let (mut key, now_ms) = (Key::clone(&old), view.now_ms());
     let backup = blocking_if(stored.len() > 16, || {
         wiping_stack::<SLOW_STACK_BYTES, _>(|| algorithms::backup(&mut key, &stored, now_ms))
+    });
+    let backup = backup.map_err(|error| match error {
+        algorithms::Error::Invalid(text) => refused_with_500(text),
+        other => other.into(),
     })?;
     if backup.len() <= MAX_RECORDED_BYTES {
         store::save(Some(&old), &key, view)?;
@@ -106,9 +110,7 @@ pub fn restore(request: &EngineRequest<'_>, fields: RestoreFields, view: &mut Mo
     match store::find(&key.name, view)? {
         Some(old) if fields.merge => return merge(&old, &restored, view),
         Some(old) if fields.force => store::destroy(&old, view)?,
-        Some(_) => {
-            return Err(ApiError::Key(KeyErrorCode::Exists, format!("key \"{}\" already exists", key.name)));
-        }
+        Some(_) => return Err(refused_with_500(format!("key \"{}\" already exists", key.name))),
         None => {}
     }
     key.exportable &= fields.exportable != Some(false);
@@ -143,6 +145,11 @@ pub fn restore(request: &EngineRequest<'_>, fields: RestoreFields, view: &mut Mo
     store::save(None, &key, view)?;
     store::put_versions(&key, key.stored_versions().zip(restored.versions.iter().cloned()), view)?;
     Ok(ResponseBody::NoContent.with_warnings(warnings))
+}
+
+/// Returns a refusal with the status of Vault, by which client libraries choose their exception.
+fn refused_with_500(text: String) -> ApiError {
+    ApiError::Internal(text)
 }
 
 /// Adds the newer versions of a backup to the same key in this vault.

@@ -193,7 +193,8 @@ async fn a_malformed_backup_replaces_no_key() {
         .assert_refused("restore", json!({ "backup": changed(&aes, "/policy/name", json!("a/b")) }), "name")
         .await;
     assert!(transit.send("POST", "restore/a/b", json!({ "backup": encode(&whole) })).await.status >= 400);
-    transit.assert_refused("restore/target", json!({ "backup": encode(&whole) }), "already exists").await;
+    let repeated = transit.send("POST", "restore/target", json!({ "backup": encode(&whole) })).await;
+    assert!(repeated.status == 500 && repeated.errors().contains("already exists"), "{}", repeated.text());
     assert_eq!(transit.decrypt("target", &ciphertext).await, "text");
     assert_eq!(transit.get("keys?list=true").await["keys"], json!(["aes", "ec", "rsa", "target"]));
 }
