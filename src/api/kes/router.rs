@@ -2,7 +2,7 @@
 
 use std::{
     convert::Infallible,
-    io,
+    fmt, io,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -18,7 +18,10 @@ use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use http::{HeaderValue, StatusCode, header};
 use keystead_keys::KesCipher;
-use serde::Deserialize;
+use serde::{
+    Deserialize, Deserializer,
+    de::{IgnoredAny, MapAccess, Visitor},
+};
 use serde_json::{Value, json};
 use tokio::sync::{broadcast, watch};
 use tower::ServiceExt as _;
@@ -234,7 +237,7 @@ fn has_body(action: Action) -> bool {
 }
 
 /// The fields of all request bodies. All but `cipher` are base64. A missing one is empty.
-#[derive(Default, Deserialize)]
+#[derive(Default)]
 struct Fields {
     context: Option<SecretString>,
     plaintext: Option<SecretString>,
@@ -242,6 +245,36 @@ struct Fields {
     message: Option<SecretString>,
     key: Option<SecretString>,
     cipher: Option<String>,
+}
+
+impl<'de> Deserialize<'de> for Fields {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_map(Self::default())
+    }
+}
+
+/// Reads the fields as Go does in KES: the case of a name does not matter, and the last one counts.
+impl<'de> Visitor<'de> for Fields {
+    type Value = Self;
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("an object")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(mut self, mut map: A) -> Result<Self, A::Error> {
+        while let Some(name) = map.next_key::<String>()? {
+            match name.to_lowercase().as_str() {
+                "context" => self.context = map.next_value()?,
+                "plaintext" => self.plaintext = map.next_value()?,
+                "ciphertext" => self.ciphertext = map.next_value()?,
+                "message" => self.message = map.next_value()?,
+                "key" => self.key = map.next_value()?,
+                "cipher" => self.cipher = map.next_value()?,
+                _ => _ = map.next_value::<IgnoredAny>()?,
+            }
+        }
+        Ok(self)
+    }
 }
 
 impl Fields {

@@ -111,6 +111,16 @@ async fn imported_keys_decrypt_the_ciphertexts_of_kes() {
 }
 
 #[tokio::test]
+async fn names_of_fields_ignore_case() {
+    let vault = KesCluster::start(one_node()).await;
+    let kes = vault.client(0, &vault.admin);
+    kes.create("a").await;
+    let data_key = ok(kes.post("key/generate/a", json!({ "Context": "YQ==" })).await);
+    let body = json!({ "CIPHERTEXT": data_key["ciphertext"], "context": "YQ==" });
+    assert_eq!(ok(kes.post("key/decrypt/a", body).await)["plaintext"], data_key["plaintext"]);
+}
+
+#[tokio::test]
 async fn bad_requests_get_the_errors_of_kes() {
     let vault = KesCluster::start(one_node()).await;
     let kes = vault.client(0, &vault.admin);
