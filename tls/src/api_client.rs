@@ -17,15 +17,11 @@ use zeroize::Zeroizing;
 
 use crate::keys::{certificates_from_pem, certified_key, read_file};
 use crate::peer::parse_certificate;
-use crate::{Error, Result, provider, public_key};
-
-/// Usual locations of the system's root certificates, each a PEM bundle.
-const SYSTEM_BUNDLES: [&str; 3] =
-    ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/cert.pem"];
+use crate::{Error, Result, provider, public_key, system_roots};
 
 /// TLS settings of a client of the API port: the command line, or a node that joins a cluster.
 ///
-/// `ca_file`, `ca_path` and `ca_pem` add up. If none is set, the client trusts the system's roots.
+/// `ca_file`, `ca_path` and `ca_pem` add up. If none is set, the client trusts [`system_roots()`].
 #[derive(Clone, Default)]
 pub struct ClientTls {
     /// PEM bundle of trusted certificates (`VAULT_CACERT`, `leader_ca_cert_file`).
@@ -143,8 +139,10 @@ fn parse_server_name(name: &str) -> Result<ServerName<'static>> {
 /// The certificates that a client trusts.
 struct TrustAnchors {
     roots: RootCertStore,
-    /// The configured certificates. A server may present one of them as its own.
-    configured: Vec<CertificateDer<'static>>,
+    /// The certificates of `roots`. A server may present one of them as its own.
+    certificates: Vec<CertificateDer<'static>>,
+    /// Whether they are the roots of the system, which include public CAs.
+    are_of_system: bool,
 }
 
 impl TrustAnchors {
@@ -159,14 +157,13 @@ impl TrustAnchors {
         if let Some(directory) = &tls.ca_path {
             configured.extend(anchors_from_directory(directory)?);
         }
+        let are_of_system = tls.ca_pem.is_none() && tls.ca_file.is_none() && tls.ca_path.is_none();
+        let certificates = if are_of_system { system_roots() } else { configured };
         let mut roots = RootCertStore::empty();
-        for certificate in &configured {
+        for certificate in &certificates {
             roots.add(certificate.clone())?;
         }
-        if tls.ca_pem.is_none() && tls.ca_file.is_none() && tls.ca_path.is_none() {
-            roots = system_roots();
-        }
-        Ok(TrustAnchors { roots, configured })
+        Ok(TrustAnchors { roots, certificates, are_of_system })
     }
 }
 
@@ -202,17 +199,6 @@ fn anchors_from_directory(directory: &Path) -> Result<Vec<CertificateDer<'static
         ));
     }
     Ok(anchors)
-}
-
-/// Reads the system's root certificates. Without any, the client trusts no server.
-fn system_roots() -> RootCertStore {
-    let mut roots = RootCertStore::empty();
-    let bundle = SYSTEM_BUNDLES.iter().find_map(|path| fs::read(path).ok());
-    if let Some(certificates) = bundle.and_then(|pem| certificates_from_pem(&pem, "the system's roots").ok())
-    {
-        roots.add_parsable_certificates(certificates);
-    }
-    roots
 }
 
 /// Accepts servers whose certificate has the right name and is trusted or signed by a trusted CA.
@@ -262,7 +248,7 @@ impl ServerCertVerifier for TrustedServerVerifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
         let parsed = ParsedCertificate::try_from(end_entity)?;
-        if self.anchors.configured.contains(end_entity) {
+        if self.anchors.certificates.contains(end_entity) {
             self.verify_anchor(end_entity, now)?;
         } else {
             verify_server_cert_signed_by_trust_anchor(
@@ -274,7 +260,7 @@ impl ServerCertVerifier for TrustedServerVerifier {
             )?;
         }
         let name = self.name.as_ref().unwrap_or(server_name);
-        if self.anchors.configured.is_empty() || !matches_short_wildcard(end_entity, name) {
+        if self.anchors.are_of_system || !matches_short_wildcard(end_entity, name) {
             verify_server_name(&parsed, name)?;
         }
         Ok(ServerCertVerified::assertion())

@@ -40,6 +40,7 @@ mod node_key;
 mod peer;
 mod public_key;
 mod renewal;
+mod system_roots;
 
 use std::sync::Arc;
 
@@ -56,6 +57,7 @@ pub use keys::certificates_from_pem;
 pub use node_key::NodeKey;
 pub use peer::{ClusterId, NODE_ID_MAX_BYTES, PeerIdentity, PeerName, connected_peer, peer_identity};
 pub use renewal::renew_from_s;
+pub use system_roots::system_roots;
 
 /// The cryptography provider behind every TLS configuration of this crate: aws-lc-rs.
 /// It offers the hybrid post-quantum key exchange X25519MLKEM768 first.

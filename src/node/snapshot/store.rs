@@ -274,7 +274,12 @@ fn connect(s3: &S3) -> Result<AmazonS3, String> {
         // `with_timeout` would limit the whole transfer of a large snapshot.
         .with_timeout_disabled()
         .with_read_timeout(STORE_TIMEOUT)
-        .with_allow_http(s3.disable_tls);
+        .with_allow_http(s3.disable_tls)
+        // The library has other rules than the other connections to find the roots of the system.
+        .with_no_system_certificates(true);
+    for root in keystead_tls::system_roots() {
+        options = options.with_root_certificate(Certificate::from_der(&root).map_err(error_text)?);
+    }
     if !s3.ca_cert.is_empty() {
         let certificates = Certificate::from_pem_bundle(s3.ca_cert.as_bytes()).map_err(error_text)?;
         for certificate in certificates {

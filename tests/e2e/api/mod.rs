@@ -6,3 +6,4 @@ mod audit;
 mod concurrency;
 mod http;
 mod routes;
+mod system_roots;
