@@ -10,14 +10,18 @@ use rustls::client::{ClientConfig, verify_server_cert_signed_by_trust_anchor, ve
 use rustls::crypto::CryptoProvider;
 use rustls::server::ParsedCertificate;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
-use rustls::{CertificateError, RootCertStore};
+use rustls::{CertificateError, OtherError, RootCertStore};
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use x509_parser::extensions::GeneralName;
+use x509_parser::public_key::PublicKey;
 use zeroize::Zeroizing;
 
 use crate::keys::{certificates_from_pem, certified_key, read_file};
 use crate::peer::parse_certificate;
 use crate::{Error, Result, provider, public_key, system_roots};
+
+/// Size of the smallest RSA key whose signatures rustls verifies.
+const MIN_RSA_BITS: usize = 2048;
 
 /// TLS settings of a client of the API port: the command line, or a node that joins a cluster.
 ///
@@ -209,6 +213,22 @@ struct TrustedServerVerifier {
 }
 
 impl TrustedServerVerifier {
+    /// Refuses a chain in which a CA has a weak key. webpki reports only a bad signature for it.
+    fn refuse_weak_issuers(
+        &self,
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+    ) -> Result<(), rustls::Error> {
+        let chain = intermediates.iter().chain([end_entity]).filter_map(|der| parse_certificate(der).ok());
+        let issuers: Vec<_> = chain.map(|parsed| parsed.issuer().as_raw().to_vec()).collect();
+        let is_issuer = |der: &CertificateDer<'_>| {
+            parse_certificate(der)
+                .is_ok_and(|parsed| issuers.iter().any(|name| name == parsed.subject().as_raw()))
+        };
+        intermediates.iter().try_for_each(refuse_weak_key)?;
+        self.anchors.certificates.iter().filter(|der| is_issuer(der)).try_for_each(refuse_weak_key)
+    }
+
     /// Verifies a server certificate that is itself configured as trusted.
     ///
     /// Many self-signed server certificates are CA:TRUE, and webpki refuses those for servers. As
@@ -247,6 +267,7 @@ impl ServerCertVerifier for TrustedServerVerifier {
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
+        refuse_weak_key(end_entity)?;
         let parsed = ParsedCertificate::try_from(end_entity)?;
         if self.anchors.certificates.contains(end_entity) {
             self.verify_anchor(end_entity, now)?;
@@ -257,7 +278,8 @@ impl ServerCertVerifier for TrustedServerVerifier {
                 intermediates,
                 now,
                 self.provider.signature_verification_algorithms.all,
-            )?;
+            )
+            .or_else(|error| self.refuse_weak_issuers(end_entity, intermediates).and(Err(error)))?;
         }
         let name = self.name.as_ref().unwrap_or(server_name);
         if self.anchors.are_of_system || !matches_short_wildcard(end_entity, name) {
@@ -267,6 +289,21 @@ impl ServerCertVerifier for TrustedServerVerifier {
     }
 
     public_key::verify_signatures!();
+}
+
+/// Refuses a certificate with a short RSA key, with an error that names its size.
+fn refuse_weak_key(certificate: &CertificateDer<'_>) -> Result<(), rustls::Error> {
+    let Ok(parsed) = parse_certificate(certificate) else { return Ok(()) };
+    let Ok(PublicKey::RSA(key)) = parsed.public_key().parsed() else { return Ok(()) };
+    let bits = 8 * key.modulus.iter().skip_while(|byte| **byte == 0).count();
+    if bits >= MIN_RSA_BITS {
+        return Ok(());
+    }
+    let error = Error::invalid(
+        format!("certificate {:?}", parsed.subject().to_string()),
+        format!("its RSA key has only {bits} bits; replace it with a key of at least {MIN_RSA_BITS} bits"),
+    );
+    Err(CertificateError::Other(OtherError(Arc::new(error))).into())
 }
 
 /// Whether a name such as `vault-0.vault-internal` matches `*.vault-internal` in a certificate.
@@ -299,12 +336,13 @@ impl fmt::Debug for AnyServerVerifier {
 impl ServerCertVerifier for AnyServerVerifier {
     fn verify_server_cert(
         &self,
-        _end_entity: &CertificateDer<'_>,
+        end_entity: &CertificateDer<'_>,
         _intermediates: &[CertificateDer<'_>],
         _server_name: &ServerName<'_>,
         _ocsp_response: &[u8],
         _now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
+        refuse_weak_key(end_entity)?;
         Ok(ServerCertVerified::assertion())
     }
 

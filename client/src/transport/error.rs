@@ -221,7 +221,7 @@ fn date(time: rustls::pki_types::UnixTime) -> String {
 }
 
 fn tls_text(error: &io::Error) -> String {
-    use rustls::CertificateError as Certificate;
+    use rustls::{AlertDescription as Alert, CertificateError as Certificate};
     let Some(tls) = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) else {
         return match error.kind() {
             io::ErrorKind::UnexpectedEof => "EOF".to_owned(),
@@ -252,7 +252,16 @@ fn tls_text(error: &io::Error) -> String {
             let presented: Vec<_> = presented.iter().map(bare).collect();
             verify(&format!("certificate is valid for {}, not {}", presented.join(", "), expected.to_str()))
         }
+        rustls::Error::InvalidCertificate(Certificate::Other(other)) => verify(&other.to_string()),
         rustls::Error::InvalidCertificate(other) => verify(&other.to_string()),
+        rustls::Error::AlertReceived(
+            Alert::HandshakeFailure | Alert::ProtocolVersion | Alert::InsufficientSecurity,
+        )
+        | rustls::Error::PeerIncompatible(_) => format!(
+            "remote error: tls: {tls}; the server probably offers only weak TLS, or requires a client \
+             certificate; it must offer TLS 1.3, or TLS 1.2 with ECDHE and AES-GCM or ChaCha20, because CBC \
+             cipher suites are refused"
+        ),
         // The first byte of "HTTP/1.1 400" is not a TLS record type.
         rustls::Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType) => {
             "http: server gave HTTP response to HTTPS client".to_owned()
@@ -311,6 +320,13 @@ mod tests {
             Failure::Tls(io::Error::new(io::ErrorKind::InvalidData, tls)).to_string(),
             "tls: failed to verify certificate: x509: certificate signed by unknown authority"
         );
+    }
+
+    #[test]
+    fn failed_negotiation_names_the_required_cipher_suites() {
+        let tls = rustls::Error::AlertReceived(rustls::AlertDescription::HandshakeFailure);
+        let text = Failure::Tls(io::Error::new(io::ErrorKind::InvalidData, tls)).to_string();
+        assert!(text.contains("ECDHE and AES-GCM") && text.contains("CBC"), "{text}");
     }
 
     #[test]

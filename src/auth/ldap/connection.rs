@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use keystead_client::transport::Failure;
 use rustls::{ClientConfig, pki_types::ServerName};
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader},
@@ -52,6 +53,8 @@ pub enum Error {
     TooLarge,
     #[error("{0}")]
     Io(#[from] std::io::Error),
+    #[error("the TLS handshake failed: {0}")]
+    Tls(Failure),
 }
 
 impl From<Malformed> for Error {
@@ -193,7 +196,8 @@ impl Connection {
         }
         // This drops buffered plaintext, which must not pass for a response over TLS.
         let handshake = TlsConnector::from(tls).connect(server.name.clone(), plain.stream.into_inner());
-        let stream: Box<dyn Stream> = Box::new(Box::pin(handshake).await?);
+        let encrypted = Box::pin(handshake).await.map_err(|error| Error::Tls(Failure::Tls(error)))?;
+        let stream: Box<dyn Stream> = Box::new(encrypted);
         Ok(Self { stream: BufReader::new(stream), message_id: plain.message_id, received_bytes: 0 })
     }
 

@@ -1,6 +1,7 @@
 //! Storage for scheduled snapshots: a directory, or a bucket of an S3-compatible store.
 
 use std::{
+    error::Error,
     fs::{self, OpenOptions},
     io::{self, Write as _},
     os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _},
@@ -10,6 +11,7 @@ use std::{
 };
 
 use futures_util::StreamExt as _;
+use keystead_client::transport::Failure;
 use object_store::{
     Certificate, ClientOptions, ObjectStore, ObjectStoreExt as _, RetryConfig, WriteMultipart,
     aws::{AmazonS3, AmazonS3Builder},
@@ -264,8 +266,19 @@ fn key(prefix: &str, file: &str) -> Key {
     Key::from(format!("{prefix}/{file}"))
 }
 
+/// Returns the text of an error, with the cause of a failed TLS handshake, which the library omits.
 fn error_text(error: object_store::Error) -> String {
-    error.to_string()
+    let mut causes = std::iter::successors(Some(&error as &(dyn Error + 'static)), |cause| {
+        // `source` of an `io::Error` skips the error that it wraps.
+        match (*cause).downcast_ref::<io::Error>() {
+            Some(outer) => outer.get_ref().map(|inner| inner as &(dyn Error + 'static)),
+            None => (*cause).source(),
+        }
+    });
+    match causes.find_map(|cause| cause.downcast_ref::<rustls::Error>()) {
+        Some(tls) => format!("{error}: {}", Failure::Tls(io::Error::other(tls.clone()))),
+        None => error.to_string(),
+    }
 }
 
 fn connect(s3: &S3) -> Result<AmazonS3, String> {

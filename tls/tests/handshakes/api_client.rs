@@ -237,3 +237,16 @@ fn server_name_is_the_configured_one_or_the_host() {
     let named = ClientTls { server_name: Some("localhost".into()), ..ClientTls::default() };
     assert_eq!(named.server_name_for("10.0.0.1").unwrap(), localhost());
 }
+
+#[tokio::test]
+async fn weak_key_is_refused_with_its_size() {
+    let weak_ca = trusting(fs::read_to_string(testdata("rsa1024.crt.pem")).unwrap());
+    let skipping = ClientTls { skip_verify: true, ..ClientTls::default() };
+    for (certificate, tls) in
+        [("rsa1024.crt.pem", &weak_ca), ("rsa1024.crt.pem", &skipping), ("rsa1024.signed.crt.pem", &weak_ca)]
+    {
+        let (mut chain, key) = fixture(certificate, "p256.pkcs8.pem");
+        let refused = dial(&server(chain.remove(0), &key), tls, "signed.weak.test").await.refused_by_client();
+        assert!(refused.contains("its RSA key has only 1024 bits"), "{certificate}: {refused}");
+    }
+}
