@@ -86,6 +86,15 @@ pub enum VaultLogin {
         /// Secret ID.
         secret: SecretString,
     },
+    /// The section `kubernetes`.
+    Kubernetes {
+        /// Mount path of the auth method.
+        mount: String,
+        /// Name of the role.
+        role: String,
+        /// The file with the token of the service account.
+        file: PathBuf,
+    },
     /// A token from the command line.
     Token(SecretString),
 }
@@ -235,17 +244,32 @@ impl<'a> KesFile<'a> {
 
     /// Reads the login of the key store `vault`.
     pub fn vault_login(&mut self) -> Result<VaultLogin, String> {
-        if self.has("keystore.vault.kubernetes.jwt") {
-            return Err("keystore.vault.kubernetes is not supported; use keystore.vault.approle".to_owned());
-        }
-        if self.has("keystore.vault.approle.namespace") {
-            return Err("keystore.vault.approle.namespace is not supported; remove it".to_owned());
-        }
         self.discard(&[
-            "keystore.vault.kubernetes",
             "keystore.vault.approle.retry",
+            "keystore.vault.kubernetes.retry",
             "keystore.vault.verbose",
         ]);
+        let is_kubernetes = self.has("keystore.vault.kubernetes.jwt");
+        if is_kubernetes && self.has("keystore.vault.approle.id") {
+            return Err("keystore.vault has two logins; remove approle or kubernetes".to_owned());
+        }
+        let (used, unused) =
+            if is_kubernetes { ("kubernetes", "approle") } else { ("approle", "kubernetes") };
+        if self.has(&format!("keystore.vault.{used}.namespace")) {
+            return Err(format!("keystore.vault.{used}.namespace is not supported; remove it"));
+        }
+        self.discard(&[&format!("keystore.vault.{unused}")]);
+        if is_kubernetes {
+            // As in KES, a value with a slash is a path.
+            let file = Some(self.required("keystore.vault.kubernetes.jwt")?).filter(|jwt| jwt.contains('/'));
+            let file =
+                file.ok_or("keystore.vault.kubernetes.jwt must be the path of a file with the token")?;
+            return Ok(VaultLogin::Kubernetes {
+                mount: self.folder("keystore.vault.kubernetes.engine", "kubernetes")?,
+                role: self.required("keystore.vault.kubernetes.role")?,
+                file: file.into(),
+            });
+        }
         Ok(VaultLogin::AppRole {
             mount: self.folder("keystore.vault.approle.engine", "approle")?,
             id: self.required("keystore.vault.approle.id")?,

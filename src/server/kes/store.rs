@@ -59,6 +59,9 @@ impl VaultStore {
                 Login::AppRole { role_id: id.clone(), secret_id: Some(secret.expose().into()) },
                 Some(mount.clone()),
             ),
+            VaultLogin::Kubernetes { mount, role, file } => {
+                (Login::Kubernetes { role: role.clone(), file: file.clone() }, Some(mount.clone()))
+            }
         };
         let mut settings = Config::new(&config.endpoint, login)?;
         settings.login_mount = login_mount;

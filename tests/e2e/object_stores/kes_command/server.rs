@@ -1,5 +1,10 @@
 //! `kes server`: its key store, its login, its cache and its configuration.
 
+use aws_lc_rs::{
+    rand::SystemRandom,
+    signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair},
+};
+use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use futures_util::future::join_all;
 use keystead_chaos::{Cli, wait};
 use serde_json::json;
@@ -14,6 +19,33 @@ async fn wait_until(kes: &Cli, args: &[&str], works: bool) {
         ((output.code == 0) == works).then_some(()).ok_or(output.stderr)
     };
     wait::until(&format!("{args:?} to work: {works}"), time_limit(PATIENCE), check).await.unwrap();
+}
+
+/// The method jwt stands in for kubernetes, whose login has the same fields.
+#[tokio::test]
+async fn kubernetes_login_sends_the_token_in_its_file() {
+    let mut fixture = Fixture::start().await;
+    let key = rcgen::KeyPair::generate().unwrap();
+    let role = json!({ "role_type": "jwt", "bound_subject": "kes", "user_claim": "sub", "policies": "kes" });
+    for (path, body) in [
+        ("sys/auth/pods", json!({ "type": "jwt" })),
+        (
+            "auth/pods/config",
+            json!({ "jwt_validation_pubkeys": [key.public_key_pem()], "jwt_supported_algs": "ES256" }),
+        ),
+        ("auth/pods/role/r", role),
+    ] {
+        fixture.post(path, body).await;
+    }
+    let now_s = keystead_raft::wall_ms() / 1_000;
+    let parts = [json!({ "alg": "ES256" }), json!({ "sub": "kes", "iat": now_s, "exp": now_s + 600 })];
+    let signed = parts.map(|part| URL_SAFE_NO_PAD.encode(part.to_string())).join(".");
+    let key = EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, &key.serialize_der()).unwrap();
+    let signature = URL_SAFE_NO_PAD.encode(key.sign(&SystemRandom::new(), signed.as_bytes()).unwrap());
+    let file = fixture.write("token", &format!("{signed}.{signature}"));
+    fixture.approle = format!("kubernetes: {{ engine: pods, role: r, jwt: {file:?}, retry: 15s }}");
+    let (_server, kes) = fixture.kes_server(&fixture.kes_config("engine: kv")).await;
+    succeeds(&kes, "key create a").await;
 }
 
 #[tokio::test]
