@@ -1,5 +1,5 @@
 # The names of values that the chart knows. templates/_checks.tpl reads this file. A name that is in
-# none of the three parts stops the rendering, so that a misspelt restriction is noticed.
+# none of its parts has no effect, as in Vault's chart, and the notes of a release list it.
 
 # The names below each value that have an effect. values.yaml describes them.
 supported:
@@ -47,6 +47,9 @@ supported:
   serverTelemetry: [serviceMonitor, prometheusRules]
   serverTelemetry.serviceMonitor: [enabled, selectors, interval, scrapeTimeout, tlsConfig, authorization]
   serverTelemetry.prometheusRules: [enabled, selectors, rules]
+
+# Below these values, an unknown name stops the rendering, because it can be a misspelt restriction.
+strict: [server.kes, server.networkPolicy]
 
 # Values of Vault's chart that are harmless. The notes of a release list those that are set.
 withoutEffect:

@@ -212,8 +212,8 @@ server:
     enabled: false
     ingressClassName: ""
     labels: null
+    # With HTTPS, the chart adds nginx.ingress.kubernetes.io/backend-protocol. Other controllers need their own.
     annotations: null
-      # nginx.ingress.kubernetes.io/backend-protocol: HTTPS
     pathType: Prefix
     hosts: []
       # - host: vault.example.com

@@ -7,18 +7,26 @@
 {{- toJson (dict "value" $value) }}
 {{- end }}
 
-{{/* A line for each unknown name, and for each value of names.yaml that is refused. */}}
-{{- define "keystead.wrongNames" -}}
+{{/* The paths of all unknown names, with a space before each. */}}
+{{- define "keystead.unknownNames" -}}
 {{- $names := .Files.Get "names.yaml" | fromYaml }}
 {{- range $parent, $children := $names.supported }}
 {{- /* A parent chart shares its own values in `global`. */}}
 {{- if or $.Chart.IsRoot (ne $parent "global") }}
 {{- range $name, $_ := (include "keystead.valueAt" (list $ $parent) | fromJson).value | default dict }}
 {{- $path := printf "%s.%s" $parent $name }}
-{{- if not (or (has $name $children) (hasKey $names.withoutEffect $path) (hasKey $names.refused $path)) }}
+{{- if not (or (has $name $children) (hasKey $names.withoutEffect $path) (hasKey $names.refused $path)) }} {{ $path }}{{ end }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{/* A line for each value of names.yaml that is refused, and for each unknown name in a strict part. */}}
+{{- define "keystead.wrongNames" -}}
+{{- $names := .Files.Get "names.yaml" | fromYaml }}
+{{- range $path := include "keystead.unknownNames" . | splitList " " | compact }}
+{{- if has (regexReplaceAll `\.[^.]*$` $path "") $names.strict }}
 - {{ $path }} is unknown. Remove it, or correct its name: values.yaml lists the names.
-{{- end }}
-{{- end }}
 {{- end }}
 {{- end }}
 {{- range $path, $remedy := $names.refused }}
@@ -127,6 +135,9 @@
 {{- if (include "keystead.valueAt" (list $ $path) | fromJson).value }}
 - {{ $path }}: {{ $reason }}
 {{- end }}
+{{- end }}
+{{- range include "keystead.unknownNames" . | splitList " " | compact }}
+- {{ . }}: this name is unknown
 {{- end }}
 {{- range $name, $value := omit .Values.AsMap "global" "server" "ui" "serverTelemetry" "fullnameOverride" "nameOverride" "extraObjects" }}
 {{- if not (has $name (list "injector" "csi")) }}

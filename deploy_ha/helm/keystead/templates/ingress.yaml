@@ -2,9 +2,16 @@
 {{- $service := print (include "keystead.fullname" .) (.Values.server.service.enabled | ternary "" "-internal") }}
 {{- with $ingress := .Values.server.ingress }}
 {{- if .enabled }}
+{{- /* Values for Vault's chart expect its default, HTTP, and lack this annotation. */}}
+{{- $annotations := .annotations }}
+{{- $given := include "keystead.yaml" (list $ .annotations) | fromYaml }}
+{{- $protocol := "nginx.ingress.kubernetes.io/backend-protocol" }}
+{{- if and (eq (include "keystead.settings" $ | fromYaml).scheme "https") (not (hasKey $given $protocol)) }}
+{{- $annotations = set $given $protocol "HTTPS" }}
+{{- end }}
 apiVersion: networking.k8s.io/v1
 kind: Ingress
-{{ include "keystead.metadata" (dict "root" $ "labels" .labels "annotations" .annotations) }}
+{{ include "keystead.metadata" (dict "root" $ "labels" .labels "annotations" $annotations) }}
 spec:
   {{- with include "keystead.fields" (pick . "ingressClassName" "tls") }}
   {{- nindent 2 . }}
