@@ -530,15 +530,27 @@ backup() {
     ok "Saved $file"
 }
 
-schedule_backups() {
+has_field() { # NAME [FIELD=VALUE]...
+    wanted=$1
+    shift
+    for given; do [ "${given%%=*}" != "$wanted" ] || return 0; done
+    return 1
+}
+
+schedule_backups() { # [FIELD=VALUE]...
     schedule=sys/storage/raft/snapshot-auto/config/daily
-    if [ $# -eq 0 ]; then
+    if ! has_field storage_type "$@"; then
         storage=$(keystead read -field=storage_type $schedule 2>/dev/null) || storage=local
-        [ "$storage" = local ] || fail "The backups go to $storage. To store them only on the leader, add:" \
-            "storage_type=local path_prefix=$BACKUP_DIR"
-        set -- storage_type=local path_prefix="$BACKUP_DIR"
+        [ "$storage" = local ] || fail "The backups go to $storage. Name all its fields again. To store them only on" \
+            "the leader, add: storage_type=local path_prefix=$BACKUP_DIR"
+        set -- "$@" storage_type=local
+        has_field path_prefix "$@" || set -- "$@" path_prefix="$BACKUP_DIR"
     fi
-    keystead write $schedule interval=24h retain="$BACKUP_RETENTION_DAYS" test_restore=true "$@"
+    # The command line turns a repeated field into a list.
+    for default in interval=24h retain="$BACKUP_RETENTION_DAYS" test_restore=true; do
+        has_field "${default%%=*}" "$@" || set -- "$@" "$default"
+    done
+    keystead write $schedule "$@"
 }
 
 restore() { # [OPTIONS] FILE
