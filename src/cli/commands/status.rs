@@ -128,6 +128,9 @@ impl SealAndLeaderStatus {
             row("Seal Migration in Progress", "true".to_owned());
         }
         row("Version", seal("version"));
+        if !seal("keystead_version").is_empty() {
+            row("Keystead Version", seal("keystead_version"));
+        }
         row("Build Date", seal("build_date"));
         row("Storage Type", seal("storage_type"));
         if !seal("log_engine").is_empty() {
@@ -200,7 +203,7 @@ impl SealAndLeaderStatus {
             }
         }
         // Fields that Vault does not have.
-        for key in ["log_engine", SNAPSHOT] {
+        for key in ["keystead_version", "log_engine", SNAPSHOT] {
             fields.extend(self.seal.get(key).map(|value| (key, value.clone())));
         }
         let leader = |key: &str| self.leader.get(key).cloned();
