@@ -46,7 +46,7 @@ pub trait Membership: Send + Sync + 'static {
     fn node_id(&self) -> String;
     /// `sys/storage/raft/bootstrap/address`: the address of this node's cluster port.
     fn own_address(&self) -> Map<String, Value>;
-    /// Hands leadership to another node.
+    /// Hands leadership to another node. The only node of a cluster does nothing.
     ///
     /// # Errors
     /// If no node can take over, with the reason for each.

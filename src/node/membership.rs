@@ -79,6 +79,10 @@ impl Membership for VaultNode {
     fn step_down(&self) -> BoxFuture<'_, Result<(), ApiError>> {
         Box::pin(async move {
             let replica = self.member_replica()?;
+            // As in Vault, the only node of a cluster succeeds, and still leads.
+            if replica.members.list().len() == 1 {
+                return Ok(());
+            }
             let began = std::time::Instant::now();
             replica.transfers.step_down().await.map_err(step_down_error)?;
             metrics::histogram!("vault_core_step_down").record(began.elapsed().as_secs_f64() * 1_000.0);
