@@ -7,7 +7,9 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
+use metrics_exporter_prometheus::{
+    Matcher, PrometheusBuilder, PrometheusHandle, formatting::sanitize_label_value,
+};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
@@ -25,6 +27,18 @@ const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
 /// Number of upkeeps in one interval of the JSON format. As in Vault, an interval has ten seconds.
 const UPKEEPS: u32 = 2;
 
+/// Beginnings of the names of the metrics that have the label `cluster` in Vault.
+const WITH_CLUSTER_LABEL: [&str; 8] = [
+    "vault_core_active",
+    "vault_core_in_flight_requests",
+    "vault_core_mount_table_",
+    "vault_core_performance_standby",
+    "vault_core_replication_",
+    "vault_core_unsealed",
+    "vault_token_count",
+    "vault_token_creation",
+];
+
 /// Collects the metrics of this process.
 pub(super) struct Collector {
     recorded: PrometheusHandle,
@@ -37,6 +51,8 @@ pub(super) struct Collector {
     runtime: Option<Handle>,
     started: SystemTime,
     interval: Mutex<Interval>,
+    /// Name of the cluster. It is empty until the node is unsealed for the first time.
+    pub(super) cluster_name: Mutex<String>,
 }
 
 /// The last complete interval of the JSON format.
@@ -68,6 +84,7 @@ impl Collector {
             runtime: Handle::try_current().ok(),
             started: SystemTime::now(),
             interval: Mutex::default(),
+            cluster_name: Mutex::default(),
         });
         // Alerts need these values before the first change.
         for name in
@@ -97,6 +114,7 @@ impl Collector {
     /// The metrics in the text format of Prometheus. `None` if the configuration disables it.
     pub(super) fn prometheus(&self) -> Option<String> {
         let text = self.prometheus.then(|| self.render())?;
+        let text = with_cluster_label(&text, &self.cluster_name.lock());
         Some(match &self.prefix {
             Some(prefix) => text
                 .replace("# TYPE vault_", &format!("# TYPE {prefix}_"))
@@ -140,6 +158,21 @@ impl Collector {
         let start = unix_seconds().saturating_sub(seconds);
         *interval = Interval { end: now, json: Some(changes.to_json(&self.names, seconds as f64, start)) };
     }
+}
+
+/// Adds the label `cluster`. It is no part of the recorded series, so that none keeps an old name.
+fn with_cluster_label(text: &str, cluster: &str) -> String {
+    let label = format!("cluster=\"{}\"", sanitize_label_value(cluster));
+    let labelled = |line: &str| match line.find(['{', ' ']).map(|end| line.split_at(end)) {
+        Some((name, rest)) if WITH_CLUSTER_LABEL.iter().any(|start| name.starts_with(start)) => {
+            match rest.strip_prefix('{') {
+                Some(rest) => format!("{name}{{{label},{rest}"),
+                None => format!("{name}{{{label}}}{rest}"),
+            }
+        }
+        _ => line.to_owned(),
+    };
+    text.split_inclusive('\n').map(labelled).collect()
 }
 
 fn start_upkeep(collector: Arc<Collector>) -> io::Result<()> {

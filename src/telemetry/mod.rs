@@ -26,6 +26,13 @@ pub fn install_metrics(config: &TelemetryConfig) -> Result<(), String> {
     Ok(())
 }
 
+/// Sets the value of the label `cluster`, by which dashboards for Vault select their series.
+pub fn set_cluster_name(name: &str) {
+    if let Some(collector) = METRICS.get() {
+        name.clone_into(&mut collector.cluster_name.lock());
+    }
+}
+
 /// Returns the metrics of this process in the text format of Prometheus. `None` if it is disabled.
 /// Empty before [`install_metrics`].
 pub fn metrics_text() -> Option<String> {

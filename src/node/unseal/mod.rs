@@ -340,6 +340,7 @@ impl VaultNode {
             id: uuid::format(&replica.directory().cluster_id),
             name: records::cluster_name(&*replica.state()),
         };
+        crate::telemetry::set_cluster_name(&cluster.name);
         let keys = Arc::new(VaultKeys::new(config, root.duplicate(), keyring, &cluster));
         Ok((sealed, keys))
     }

@@ -93,6 +93,13 @@ async fn metrics_have_the_names_of_vault() {
     .await
     .unwrap();
 
+    let text = node.call("GET", "sys/metrics?format=prometheus", None).await.unwrap().text();
+    let label = format!("{{cluster={}", node.seal_status().await.unwrap()["cluster_name"]);
+    for (name, rest) in [("core_unsealed", "} 1"), ("core_active", "} 1"), ("token_creation", ",token_type=")]
+    {
+        assert!(text.contains(&format!("\nvault_{name}{label}{rest}")), "{name}: {text}");
+    }
+
     let document = node.call("GET", "sys/metrics", None).await.unwrap().json();
     let names = |kind: &str| -> Vec<String> {
         let metrics = document[kind].as_array().unwrap().iter();
