@@ -418,13 +418,16 @@ fn report(nodes: &[DevNode], init: &ClusterKeys, kes: Option<&DevKes>, dir: &Pat
         text += &format!("Unseal Key {}: {share}\n", n + 1);
     }
     text += &format!("\nRoot Token: {}\n", init.root_token);
-    text += &format!("\nWeb console: {}/ui/\n", nodes[0].api);
+    // Users try a failover by killing the first node, which leads.
+    text += &format!("\nWeb console: {}/ui/\n", nodes.get(1).unwrap_or(&nodes[0]).api);
     text += &format!("\nData, certificates and logs are in {} until this stops.\n", dir.display());
     text += "\nPaste this into another terminal:\n\n";
-    text += &format!("    export VAULT_ADDR='{}'\n", nodes[0].api);
+    let addresses: Vec<_> = nodes.iter().map(|node| node.api.as_str()).collect();
+    text += &format!("    export VAULT_ADDR='{}'\n", addresses.join(","));
     text += &format!("    export VAULT_CACERT='{}'\n", dir.join("tls/ca.pem").display());
     text += &format!("    export VAULT_TOKEN='{}'\n", init.root_token);
     text.extend(kes.map(|kes| kes.exports(&dir.join("tls/ca.pem"))));
+    text += "\nOther clients than keystead, such as vault and curl, take only one of these addresses.\n";
     text += "\nDevelopment mode should NOT be used in production installations! Ctrl-C stops all of it.\n";
     text
 }

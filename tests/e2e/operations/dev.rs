@@ -113,6 +113,13 @@ async fn dev_nodes_3_starts_a_working_cluster() {
     let peers = cli.run(&["operator", "raft", "list-peers"]).await.unwrap();
     assert_eq!(peers.stdout.lines().filter(|line| line.contains(" yes ")).count(), 3, "{}", peers.stdout);
 
+    // The demonstration of the README: the printed variables and the console outlive the first node.
+    assert_eq!(dev.labelled("Web console:"), [format!("https://127.0.0.1:{}/ui/", nodes[1])]);
+    let pid = dev.labelled(", pid ")[0].trim_end_matches(')').to_owned();
+    assert!(Command::new("sh").args(["-c", &format!("kill -9 {pid}")]).status().unwrap().success());
+    let put = cli.run(&["kv", "put", "secret/app/db", "password=still-here"]).await.unwrap();
+    assert_eq!(put.code, 0, "{}", put.stderr);
+
     // Ctrl-C at a terminal signals the whole process group. Signalling only the parent must be
     // enough.
     dev.process.signal(Signal::INT).unwrap();
