@@ -300,7 +300,14 @@ fn visible_mount(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> Handler
     let table = core.mounts.table(&unsealed.barrier, txn)?;
     // A client that may use any path of the mount may see the mount.
     let acl = core.acl_of(caller, unsealed, txn)?.ok_or_else(ApiError::unauthenticated)?;
-    let mount = table.route(path).map(|(mount, _)| mount).filter(|mount| acl.may_permit_below(&mount.path));
+    let mount = table.route(path).map(|(mount, _)| mount);
+    if mount.is_none() && acl.grants(Capability::Read, &RequestPath::for_policies("sys/mounts".to_owned())) {
+        // The status is Vault's. After a 404, its command line would assume KV version 1.
+        return Err(ApiError::Forbidden(format!(
+            "no secrets engine is mounted at \"{path}/\"; correct the path, or enable one with `secrets enable`"
+        )));
+    }
+    let mount = mount.filter(|mount| acl.may_permit_below(&mount.path));
     let Some((mount, Value::Object(mut data))) = mount.map(|mount| (mount, core.effective_json(mount)))
     else {
         let path = format!("{path}/");
