@@ -46,6 +46,8 @@ pub trait Membership: Send + Sync + 'static {
     fn node_id(&self) -> String;
     /// `sys/storage/raft/bootstrap/address`: the address of this node's cluster port.
     fn own_address(&self) -> Map<String, Value>;
+    /// The API addresses of the nodes in `retry_join` that run, but have not joined yet.
+    fn waiting_nodes(&self) -> BoxFuture<'_, Vec<String>>;
     /// Hands leadership to another node. The only node of a cluster does nothing.
     ///
     /// # Errors

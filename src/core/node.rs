@@ -153,6 +153,11 @@ pub trait Node: Membership {
 /// `operator init` asks for confirmation when it finds this text.
 pub const REACHES_NO_MEMBER: &str = "reaches no member";
 
+/// Part of the warning of a new node that has found a cluster, but no member that can add it.
+///
+/// The console offers no initialization when it finds this text.
+pub const CANNOT_JOIN_YET: &str = "cannot join a cluster yet";
+
 /// The response of `sys/seal-status` and `sys/unseal`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SealStatus {

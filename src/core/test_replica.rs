@@ -571,6 +571,10 @@ impl Membership for FakeNode {
         })
     }
 
+    fn waiting_nodes(&self) -> BoxFuture<'_, Vec<String>> {
+        Box::pin(async { Vec::new() })
+    }
+
     fn member_states(&self) -> BoxFuture<'_, Result<Vec<super::membership::MemberState>, ApiError>> {
         Box::pin(async { Ok(Vec::new()) })
     }

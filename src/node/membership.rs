@@ -76,6 +76,10 @@ impl Membership for VaultNode {
         })
     }
 
+    fn waiting_nodes(&self) -> BoxFuture<'_, Vec<String>> {
+        Box::pin(self.find_waiting_nodes())
+    }
+
     fn step_down(&self) -> BoxFuture<'_, Result<(), ApiError>> {
         Box::pin(async move {
             let replica = self.member_replica()?;

@@ -108,6 +108,12 @@ impl ClusterPage<'_> {
             let known = PROBLEMS.iter().filter(|(code, _)| problems.contains(code));
             warnings.extend(known.map(|(_, text)| format!("{name} {text}")));
         }
+        let remedy = match self.status.flag("recovery_seal") {
+            true => "If it stays so, read its log.",
+            false => "Key holders must enter their keys on its own page.",
+        };
+        let waiting = self.cluster.texts("waiting").into_iter();
+        warnings.extend(waiting.map(|address| format!("The new node {address} waits to join. {remedy}")));
         warnings.extend(self.status.texts("warnings").into_iter().map(str::to_owned));
         warnings
     }

@@ -13,7 +13,7 @@ use super::{
     page_request::{PageRequest, SecretJson},
 };
 use crate::{
-    core::node::REACHES_NO_MEMBER,
+    core::node::{CANNOT_JOIN_YET, REACHES_NO_MEMBER},
     logical::{ApiError, Operation::Update},
     seal::remove_pgp_armor,
 };
@@ -26,6 +26,11 @@ struct InitForm<'a> {
 }
 
 impl InitForm<'_> {
+    /// Whether the node has found a cluster, and waits until a member can add it.
+    fn waits_for_a_cluster(&self) -> bool {
+        self.status.texts("warnings").iter().any(|warning| warning.contains(CANNOT_JOIN_YET))
+    }
+
     /// Whether the node may belong to a cluster that it cannot reach at the moment.
     fn may_have_a_cluster(&self) -> bool {
         self.status.texts("warnings").iter().any(|warning| warning.contains(REACHES_NO_MEMBER))

@@ -34,6 +34,8 @@ struct UnsealPage<'a> {
     node: &'a Value,
     /// The members of the cluster. Only a key holder sees them.
     nodes: &'a [Value],
+    /// The addresses of new nodes that wait to join. Only a key holder sees them.
+    waiting: Vec<&'a str>,
 }
 
 impl UnsealPage<'_> {
@@ -124,7 +126,8 @@ async fn show_progress(request: &PageRequest, error: Option<ApiError>) -> PageRe
         true => SecretJson::default(),
         false => unseal_status(request, json!({ "ticket": ticket })).await,
     };
-    let page = UnsealPage { request, status: &status, node: &node, nodes: nodes.items("nodes") };
+    let (nodes, waiting) = (nodes.items("nodes"), nodes.texts("waiting"));
+    let page = UnsealPage { request, status: &status, node: &node, nodes, waiting };
     let response = request.show_with(error, "Unseal", &page)?;
     match request.query("view") {
         "progress" => refresh(response, REFRESH_S, "/ui/unseal?view=progress"),

@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use crate::{
     client::{Address, Client, ClientConfig, ClientError, HttpResponse, Scheme},
-    core::node::{JoinRequest, REACHES_NO_MEMBER},
+    core::node::{CANNOT_JOIN_YET, JoinRequest, REACHES_NO_MEMBER},
     logical::ApiError,
     node::VaultNode,
 };
@@ -234,9 +234,7 @@ impl VaultNode {
         if obstacles.iter().any(is_closed) {
             obstacles.retain(is_closed);
             let why = reasons(&obstacles);
-            return Some(format!(
-                "This node is empty and cannot join a cluster yet: {why}. Unseal a member first."
-            ));
+            return Some(format!("This node is empty and {CANNOT_JOIN_YET}: {why}. Unseal a member first."));
         }
         let why = reasons(&obstacles);
         Some(format!(

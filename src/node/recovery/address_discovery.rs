@@ -56,6 +56,23 @@ impl VaultNode {
         }
         answer
     }
+
+    /// Returns the addresses in `retry_join` at which a node answers that belongs to no cluster.
+    ///
+    /// Key holders enter their keys there, so addresses from requests without a token do not count.
+    pub(in crate::node) async fn find_waiting_nodes(&self) -> Vec<String> {
+        let Some(replica) = self.replica() else { return Vec::new() };
+        let directory = replica.directory();
+        let targets = self.settings.retry_join.iter();
+        let others =
+            targets.filter(|target| directory.members.iter().all(|member| member.api_addr != target.address));
+        join_all(others.map(|target| address_if_empty(target))).await.into_iter().flatten().collect()
+    }
+}
+
+async fn address_if_empty(target: &JoinTarget) -> Option<String> {
+    let body: Value = target.request_json("GET", PATH, None, TIMEOUT / 2).await?;
+    body.get("raft_id").is_none().then(|| target.address.trim_end_matches('/').to_owned())
 }
 
 async fn address_of(target: &JoinTarget) -> Option<(u64, String)> {

@@ -32,6 +32,34 @@ async fn init_shows_keys_that_unseal() {
 }
 
 #[tokio::test]
+async fn first_ceremony_shows_the_nodes_that_wait() {
+    let cluster = with_console(three_nodes()).start().await.unwrap();
+    let client = cluster.at(0).client().without_token();
+    let shares = json!({ "secret_shares": 2, "secret_threshold": 2 });
+    let init = client.call("PUT", "sys/init", Some(&shares)).await.unwrap().ok().unwrap().json();
+    let wait_for = async |browser: &Browser, url: &str, text: &str| {
+        let shows = || async {
+            let page = browser.get(url).await.text();
+            if page.contains(text) { Ok(page) } else { Err(page) }
+        };
+        wait::until(text, Duration::from_secs(30), shows).await.unwrap()
+    };
+    let page = wait_for(&Browser::at(cluster.at(1)), "/ui/init", "This node waits for its cluster").await;
+    assert!(!page.contains("<form"), "{page}");
+
+    let (mut holder, link) = (Browser::at(cluster.at(0)), format!("{}/ui/unseal", cluster.at(2).url()));
+    for key in init["keys_base64"].as_array().unwrap() {
+        holder.post("/ui/unseal", &[("key", key.as_str().unwrap())]).await;
+        let page = wait_for(&holder, "/ui/unseal?key=accepted", &link).await;
+        assert!(page.contains("Do not leave yet") && !page.contains("You can leave"), "{page}");
+    }
+    assert!(!Browser::at(cluster.at(0)).get("/ui/unseal").await.text().contains(&link));
+    wait_for(&holder, "/ui/unseal", "This node is unsealed").await;
+    let root = Browser::logged_in(cluster.at(0), init["root_token"].as_str().unwrap()).await;
+    wait_for(&root, "/ui/cluster", &format!("The new node {} waits to join", cluster.at(1).url())).await;
+}
+
+#[tokio::test]
 async fn one_ceremony_unseals_all_nodes() {
     let cluster = with_console(three_nodes()).ready().await.unwrap();
     cluster.kill_together(&[0, 1, 2]).unwrap();

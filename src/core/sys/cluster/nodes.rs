@@ -47,7 +47,7 @@ struct KeyHolderFields {
 }
 
 async fn nodes(call: NodeCall<'_>, asked: NodeFields) -> HandlerResult {
-    let members = call.core.node.member_states().await?;
+    let (members, waiting) = members_and_waiting_nodes(call).await?;
     let detailed = |member: &MemberState| {
         let status = member.status.unwrap_or_default();
         let problems = [
@@ -81,7 +81,13 @@ async fn nodes(call: NodeCall<'_>, asked: NodeFields) -> HandlerResult {
     Ok(ResponseBody::data(json::object([
         ("failure_tolerance", failure_tolerance(&voters).into()),
         ("nodes", members.iter().map(detailed).collect()),
+        ("waiting", waiting.into()),
     ])))
+}
+
+async fn members_and_waiting_nodes(call: NodeCall<'_>) -> Result<(Vec<MemberState>, Vec<String>), ApiError> {
+    let (members, waiting) = tokio::join!(call.core.node.member_states(), call.core.node.waiting_nodes());
+    Ok((members?, waiting))
 }
 
 fn member_summary(member: &MemberState) -> Value {
@@ -106,8 +112,9 @@ async fn unseal_status(call: NodeCall<'_>, fields: KeyHolderFields) -> HandlerRe
         let text = "this ticket has expired, or is not from this node: send a key share to get a new one";
         return Err(ApiError::Forbidden(text.to_owned()));
     }
-    let nodes: Vec<Value> = call.core.node.member_states().await?.iter().map(member_summary).collect();
-    Ok(ResponseBody::Raw(go_json::to_string(&json!({ "nodes": nodes }))))
+    let (members, waiting) = members_and_waiting_nodes(call).await?;
+    let nodes: Vec<Value> = members.iter().map(member_summary).collect();
+    Ok(ResponseBody::Raw(go_json::to_string(&json!({ "nodes": nodes, "waiting": waiting }))))
 }
 
 /// Returns a ticket: its expiry, and a MAC.
