@@ -114,7 +114,12 @@ impl ClusterPage<'_> {
         };
         let waiting = self.cluster.texts("waiting").into_iter();
         warnings.extend(waiting.map(|address| format!("The new node {address} waits to join. {remedy}")));
-        warnings.extend(self.status.texts("warnings").into_iter().map(str::to_owned));
+        // The warnings above already name each node that does not answer.
+        let silent = self.cluster.items("nodes").iter().filter(|node| node.text("state") == "unreachable");
+        let repeated: Vec<_> =
+            silent.map(|node| format!("{} has not answered", node.text("node_id"))).collect();
+        let is_new = |warning: &&str| !repeated.iter().any(|start| warning.starts_with(start));
+        warnings.extend(self.status.texts("warnings").into_iter().filter(is_new).map(str::to_owned));
         warnings
     }
 }

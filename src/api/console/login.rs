@@ -34,6 +34,8 @@ struct LoginPage<'a> {
     /// The paths of the method's mounts that have `listing_visibility = "unauth"`.
     mounts: Vec<&'a str>,
     next: &'a str,
+    /// Whether the page has to say that no login works at the moment.
+    is_leaderless: bool,
 }
 
 impl LoginPage<'_> {
@@ -88,15 +90,21 @@ pub(super) async fn show(request: Arc<PageRequest>) -> PageResult {
 async fn show_form(request: &PageRequest, method: &str, next: &str, error: Option<ApiError>) -> PageResult {
     request.core.barrier()?;
     let method = METHODS.iter().map(|(name, _)| *name).find(|name| *name == method).unwrap_or("token");
+    let is_leaderless = error.is_none() && is_leaderless(request).await?;
     // The mounts are only suggestions, so the form works without them.
     let visible = match method {
         "token" => SecretJson::default(),
+        _ if is_leaderless => SecretJson::default(),
         _ => request.call_public(Read, "sys/internal/ui/mounts", json!({})).await.unwrap_or_default(),
     };
     let fits = |kind: &str| kind == method || (kind, method) == ("jwt", "oidc");
     let mounts = visible.entries("auth").into_iter().filter(|(_, mount)| fits(mount.text("type")));
     let mounts = mounts.map(|(path, _)| path.trim_end_matches('/')).collect();
-    request.show_with(error, "Log in", &LoginPage { request, method, mounts, next: next_page(next) })
+    request.show_with(
+        error,
+        "Log in",
+        &LoginPage { request, method, mounts, next: next_page(next), is_leaderless },
+    )
 }
 
 /// Logs in, or begins a login that needs another step.

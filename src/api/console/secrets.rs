@@ -287,6 +287,11 @@ pub(super) async fn show(request: Arc<PageRequest>) -> PageResult {
                     Ok(folder) if !folder.names.is_empty() => {
                         redirect(&format!("{}/", url(&location.path())))
                     }
+                    _ if error == ApiError::NotFound => Err(ApiError::NotFoundBecause(
+                        "No secret or folder has exactly this path. The console does not search in folders: \
+                         open them, or enter the whole path."
+                            .to_owned(),
+                    )),
                     _ => Err(error),
                 }
             }

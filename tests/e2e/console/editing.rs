@@ -101,6 +101,13 @@ async fn a_token_that_cannot_read_must_agree_to_overwrite() {
 }
 
 #[tokio::test]
+async fn a_wrong_path_names_its_cause() {
+    let cluster = with_console(one_node()).ready().await.unwrap();
+    let browser = Browser::logged_in(cluster.at(0), &cluster.keys().root_token).await;
+    assert_page(&browser.get("/ui/secrets/secret/stripe").await, 404, "does not search in folders");
+}
+
+#[tokio::test]
 async fn an_ended_session_keeps_the_input() {
     let cluster = with_console(one_node()).ready().await.unwrap();
     let token = token_with(&cluster, r#"path "secret/*" { capabilities = ["create"] }"#).await;

@@ -101,6 +101,30 @@ async fn one_ceremony_unseals_all_nodes() {
 }
 
 #[tokio::test]
+async fn login_page_names_a_lost_quorum() {
+    let cluster = with_console(three_nodes()).ready().await.unwrap();
+    let browser = Browser::at(cluster.at(0));
+    let warns = || async {
+        browser.get("/ui/login").await.text().contains("no login works").then_some(()).ok_or("no")
+    };
+    assert!(warns().await.is_err());
+    cluster.kill_together(&[1, 2]).unwrap();
+    wait::until("the warning", Duration::from_secs(60), warns).await.unwrap();
+}
+
+#[tokio::test]
+async fn commands_in_warnings_are_shown_as_code() {
+    let cluster = with_console(three_nodes()).start().await.unwrap();
+    cluster.kill_together(&[0, 1]).unwrap();
+    wait::until("the warning", Duration::from_secs(30), || async {
+        let page = Browser::at(cluster.at(2)).get("/ui/init").await.text();
+        if page.contains("Do not run <code>operator init</code> if") { Ok(()) } else { Err(page) }
+    })
+    .await
+    .unwrap();
+}
+
+#[tokio::test]
 async fn only_a_key_holder_learns_the_members() {
     let cluster = with_console(one_node()).ready().await.unwrap();
     let client = cluster.at(0).client().without_token();
