@@ -152,13 +152,19 @@ async fn rules_ignore_case_where_the_engine_does() {
 #[tokio::test]
 async fn deny_applies_to_a_name_in_the_body() {
     let node = vault().await;
-    let rules =
-        [("*", &ALL[..]), ("identity/entity/name/Admin", &["deny"]), ("sys/mounts/transit", &["deny"])];
+    let rules = [
+        ("*", &ALL[..]),
+        ("identity/entity/name/Admin", &["deny"]),
+        ("identity/entity/id/e1", &["deny"]),
+        ("sys/mounts/transit", &["deny"]),
+    ];
     let client = with_rules(&node, &rules).await;
     for (path, body) in [
         ("identity/entity", json!({ "name": "admin" })),
         ("identity/entity/name/other", json!({ "name": "ADMIN" })),
         ("identity/lookup/entity", json!({ "name": "Admin" })),
+        ("identity/entity-alias", json!({ "canonical_id": "e1" })),
+        ("identity/entity/merge", json!({ "from_entity_ids": "e2,e1" })),
         ("sys/remount", json!({ "from": "/transit/", "to": "mine" })),
     ] {
         assert!(is_denied(&client, Update, path, body).await, "{path}");

@@ -24,17 +24,22 @@ use crate::{
     token::LoginAlias,
 };
 
+/// The fields that name an alias or its entity.
+const IN_BODY: &[Also] = &[
+    Also::NoDeny("entity-alias/id/<id>"),
+    Also::NoDeny("entity/id/<canonical_id>"),
+    Also::NoDeny("entity/id/<entity_id>"),
+];
+
 pub(super) fn routes() -> Vec<EngineRoute> {
     let writer = |by: By| writes(move |request, fields, view| write(by, request, fields, view));
     vec![
-        route("entity-alias", &[Update], Access::Token, writer(By::Fields))
-            .also(&[Also::NoDeny("entity-alias/id/<id>")]),
+        route("entity-alias", &[Update], Access::Token, writer(By::Fields)).also(IN_BODY),
         route("entity-alias/id", &[List], Access::Token, reads(list)),
         route("entity-alias/id/{id}", &[Read], Access::Token, reads(read)),
-        route("entity-alias/id/{id}", &[Update], Access::Token, writer(By::Id)),
+        route("entity-alias/id/{id}", &[Update], Access::Token, writer(By::Id)).also(IN_BODY),
         route("entity-alias/id/{id}", &[Delete], Access::Token, writes(delete)),
-        route("import/entity-alias", &[Update], Access::Sudo, writes(import))
-            .also(&[Also::NoDeny("entity-alias/id/<id>")]),
+        route("import/entity-alias", &[Update], Access::Sudo, writes(import)).also(IN_BODY),
     ]
 }
 

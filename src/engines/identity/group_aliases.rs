@@ -21,17 +21,18 @@ use crate::{
     state::MountTable,
 };
 
+/// The fields that name an alias or its group.
+const IN_BODY: &[Also] = &[Also::NoDeny("group-alias/id/<id>"), Also::NoDeny("group/id/<canonical_id>")];
+
 pub(super) fn routes() -> Vec<EngineRoute> {
     let writer = |by: By| writes(move |request, fields, view| write(by, request, fields, view));
     vec![
-        route("group-alias", &[Update], Access::Token, writer(By::Fields))
-            .also(&[Also::NoDeny("group-alias/id/<id>")]),
+        route("group-alias", &[Update], Access::Token, writer(By::Fields)).also(IN_BODY),
         route("group-alias/id", &[List], Access::Token, reads(list)),
         route("group-alias/id/{id}", &[Read], Access::Token, reads(read)),
-        route("group-alias/id/{id}", &[Update], Access::Token, writer(By::Id)),
+        route("group-alias/id/{id}", &[Update], Access::Token, writer(By::Id)).also(IN_BODY),
         route("group-alias/id/{id}", &[Delete], Access::Token, writes(delete)),
-        route("import/group-alias", &[Update], Access::Sudo, writes(import))
-            .also(&[Also::NoDeny("group-alias/id/<id>")]),
+        route("import/group-alias", &[Update], Access::Sudo, writes(import)).also(IN_BODY),
     ]
 }
 

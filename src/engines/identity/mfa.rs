@@ -27,11 +27,14 @@ pub(super) fn routes() -> Vec<EngineRoute> {
     let token = Access::Token;
     let mut routes = vec![
         route("mfa/method/totp/generate", &[Update], token, writes(generate)),
-        route("mfa/method/totp/admin-generate", &[Update], token, writes(admin_generate)),
-        route("mfa/method/totp/admin-destroy", &[Update], token, writes(admin_destroy)),
+        route("mfa/method/totp/admin-generate", &[Update], token, writes(admin_generate))
+            .also(&[Also::NoDeny("entity/id/<entity_id>")]),
+        route("mfa/method/totp/admin-destroy", &[Update], token, writes(admin_destroy))
+            .also(&[Also::NoDeny("entity/id/<entity_id>")]),
         route("mfa/method/totp/self-enroll", &[Update], Access::Public, writes(self_enroll)),
         route("mfa/method/totp", &[List], token, reads(list_methods)),
-        route("mfa/method/totp", &[Update], token, writes(write_method)),
+        route("mfa/method/totp", &[Update], token, writes(write_method))
+            .also(&[Also::NoDeny("mfa/method/totp/<method_id>")]),
         route("mfa/method/totp/{method_id}", &[Read], token, reads(read_method)),
         route("mfa/method/totp/{method_id}", &[Update], token, writes(update_method)),
         route("mfa/method/totp/{method_id}", &[Delete], token, writes(delete_method)),
