@@ -66,8 +66,8 @@ pub(super) fn parse_head(parts: &Parts, rules: &ListenerRules) -> Result<VaultRe
     request.no_forward = headers.contains_key("x-vault-no-request-forwarding");
     let mut context = RequestContext::default();
     if is_upload(&request) {
-        let revoke = fields.get("revoke_tokens").and_then(Value::as_str);
-        context.revoke_tokens = revoke.and_then(parse_bool) == Some(true);
+        let is_on = |name: &str| fields.get(name).and_then(Value::as_str).and_then(parse_bool) == Some(true);
+        (context.revoke_tokens, context.names_deletions) = (is_on("revoke_tokens"), is_on("name_deletions"));
         let root = text(headers, SNAPSHOT_ROOT_HEADER);
         context.snapshot_root = root.map(|root| SecretString::new(root.to_owned()));
     }

@@ -1,16 +1,11 @@
 //! `sys/pending-deletions`: what the vault will destroy for good, and when.
 
-use serde::Serialize;
-use serde_json::json;
-
 use crate::{
     core::{
         pipeline::{Access, Call, Route, reads, route},
         registry,
     },
-    logical::{
-        ApiError, HandlerResult, Operation::Read, ResponseBody, fields::NoFields, json, time::rfc3339,
-    },
+    logical::{ApiError, HandlerResult, Operation::Read, ResponseBody, fields::NoFields, time::rfc3339},
     state::{MountEntry, MountTable, Transaction, restores, tasks},
 };
 
@@ -23,7 +18,7 @@ pub(in crate::core) fn routes() -> Vec<Route> {
 }
 
 /// Something that the vault will destroy without a further request.
-#[derive(PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::core) struct Deletion {
     /// Time of the deletion, in RFC 3339.
     time: String,
@@ -32,8 +27,9 @@ pub(in crate::core) struct Deletion {
 }
 
 fn list(_: &Call<'_>, _: NoFields, txn: &mut Transaction) -> HandlerResult {
-    let lines: Vec<_> = all(txn)?.iter().map(|found| json!(found)).collect();
-    Ok(ResponseBody::data(json::object([("deletions", lines.into())])))
+    // Of two disabled mounts with one path, the earlier deletion is shown.
+    let times = all(txn)?.into_iter().rev().map(|Deletion { time, object }| (object, time.into()));
+    Ok(ResponseBody::data(times.collect()))
 }
 
 /// Returns all pending deletions, the earliest first.
@@ -70,7 +66,7 @@ pub(super) fn of_mount(mount: &MountEntry, txn: &mut Transaction) -> Result<Vec<
 pub(in crate::core) fn warnings(deletions: &[Deletion]) -> Vec<String> {
     let named = deletions.iter().take(MAX_WARNINGS).map(|Deletion { time, object }| {
         format!(
-            "The waiting period starts again for {object}. It is destroyed at {time}, unless you cancel that."
+            "The waiting period starts again for {object}. It is destroyed at {time}, unless you keep it with \"key cancel-deletion\" or \"secrets restore\"."
         )
     });
     let more = deletions.len().saturating_sub(MAX_WARNINGS);

@@ -162,16 +162,15 @@ impl SnapshotStore {
 
     /// Removes the snapshots that the retention rules do not keep, after `newest` was stored.
     ///
-    /// A file is removed only if its content says that it is from this cluster, or from this vault
-    /// before its latest restore. Returns the other files that have names of this schedule.
+    /// A file is removed only if its content says that it is from this cluster.
+    /// Returns the other files that have names of this schedule.
     pub async fn remove_old(&self, newest: &KeysteadMeta) -> Result<Vec<String>, String> {
         let (mut own, mut others) = (Vec::new(), Vec::new());
         for found in self.list().await? {
             let is_own = found.created_ms == newest.created_ms
                 || self.read_meta(&found).await?.is_some_and(|meta| {
                     // A restored copy of a vault has the id of the original, and another cluster id.
-                    meta.vault_id == newest.vault_id
-                        && (meta.cluster_id == newest.cluster_id || meta.created_ms < newest.restored_ms)
+                    meta.vault_id == newest.vault_id && meta.cluster_id == newest.cluster_id
                 });
             if is_own { own.push(found) } else { others.push(found.file) }
         }
@@ -495,7 +494,8 @@ mod tests {
         put(foreign[0].clone(), meta(old, "lost vault", "c"));
         put(foreign[1].clone(), meta(old, "v", "restored copy"));
         fs::write(dir.path().join(&foreign[2]), "notes").unwrap();
-        let mut reported = daily.remove_old(&meta(new, "v", "c").keystead).await.unwrap();
+        let newest = KeysteadMeta { restored_ms: new, ..meta(new, "v", "c").keystead };
+        let mut reported = daily.remove_old(&newest).await.unwrap();
         reported.sort();
         foreign.sort();
         assert_eq!(reported, foreign);

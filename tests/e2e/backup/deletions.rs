@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use keystead_chaos::{Cluster, wait};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::common::{one_node, time_limit, transit::Transit};
 
@@ -65,7 +65,7 @@ async fn a_restore_on_a_new_node_restarts_the_period() {
     cluster.unseal(cluster.at(0)).await.unwrap();
     cluster.wait_writable(0, time_limit(WAIT)).await.unwrap();
     let pending = cluster.at(0).call("GET", "sys/pending-deletions", None).await.unwrap().data();
-    assert_eq!(pending["deletions"][0]["object"], Value::from("the key k of transit/"));
+    assert!(pending["the key k of transit/"].is_string(), "{pending}");
     assert_waits_again(&transit, began).await;
 }
 

@@ -26,6 +26,7 @@ fn restore(invocation: &mut Invocation<'_, '_>, area: &str, what: &str) -> Outco
     let response = session.send("POST", "sys/removed-mounts/restore", Some(&body));
     let response = response
         .map_err(|error| invocation.report_api_error(&format!("Error restoring {which}/"), &error))?;
+    response.iter().for_each(|secret| secret.print_warnings(invocation.ui));
     let path = response.and_then(|secret| secret.data).and_then(|mut data| data.remove("path"));
     let path = path.as_ref().and_then(Value::as_str).unwrap_or_default();
     let path = path.strip_prefix(area).unwrap_or(path);

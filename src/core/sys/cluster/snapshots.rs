@@ -99,7 +99,8 @@ impl Core {
         };
         self.node.restore_snapshot(restore).await?;
         self.clear_caches();
-        Ok(ResponseBody::NoContent.with_warnings(self.log_pending_deletions()))
+        let warnings = self.log_pending_deletions();
+        Ok(ResponseBody::NoContent.with_warnings(if context.names_deletions { warnings } else { Vec::new() }))
     }
 
     /// Logs the deletions of a state that was just restored or recovered, and returns the texts.

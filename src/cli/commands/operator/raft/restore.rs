@@ -52,10 +52,12 @@ pub fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
         true => "sys/storage/raft/snapshot-force",
         false => "sys/storage/raft/snapshot",
     };
-    let query: &[(&str, &str)] = match invocation.flags.bool("revoke-tokens") {
-        true => &[("revoke_tokens", "true")],
-        false => &[],
-    };
+    let switches = [
+        ("revoke_tokens", invocation.flags.bool("revoke-tokens")),
+        ("name_deletions", invocation.request_mode == RequestMode::Send),
+    ];
+    let query: Vec<_> =
+        switches.iter().filter(|(_, is_on)| *is_on).map(|(name, _)| (*name, "true")).collect();
     let session = invocation.session()?;
     let replaces_state = replaces_state(invocation, &session);
     let key_warning = if replaces_state { transit_warning(&session) } else { None };
@@ -63,7 +65,7 @@ pub fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
         if replaces_state { back_up(invocation, &session, &path, key_warning.as_deref())? } else { None };
     let root = if shares { Some(root_header(invocation)?) } else { None };
     let response =
-        session.upload(target, query, &path, root, upload_progress(std::io::stderr().is_terminal()));
+        session.upload(target, &query, &path, root, upload_progress(std::io::stderr().is_terminal()));
     invocation.ui.progress("");
     let body =
         response.as_ref().ok().and_then(|response| serde_json::from_slice::<Value>(&response.body).ok());
