@@ -62,12 +62,12 @@ impl Migration<'_, '_> {
                 Ok(())
             }
             "cert" => {
-                self.copy_folder("roles", &format!("{mount}certs/")).await?;
-                let config = format!("{mount}config");
+                let (config, roles) = (format!("{mount}config"), format!("{mount}certs/"));
                 if self.selection.contains(&config) {
                     let row = self.add_row("settings", &config);
-                    self.count(row, &config, self.copy_config(&config, &config)).await?;
+                    self.count(row, &config, self.copy_config_unless_used(&config, &config, &roles)).await?;
                 }
+                self.copy_folder("roles", &roles).await?;
                 self.check_folder("CRLs", &format!("{mount}crls/"), Self::compare_crl).await
             }
             "kubernetes" | "jwt" | "oidc" | "ldap" => self.copy_login_method(kind, mount).await,
@@ -165,6 +165,22 @@ impl Migration<'_, '_> {
             }
             (source, target) => self.copy_fields(item, path, source, target).await,
         }
+    }
+
+    /// Like [`copy_config`](Self::copy_config), but default values stay if the target has objects in `folder`.
+    ///
+    /// A client can have chosen these values, and a limit of the source could delete its data.
+    pub async fn copy_config_unless_used(
+        &self,
+        item: &str,
+        path: &str,
+        folder: &str,
+    ) -> Result<CopyResult, RequestError> {
+        if self.target.list(folder).await?.is_empty() {
+            return self.copy_config(item, path).await;
+        }
+        self.copy_fields(item, path, document(&self.source, path).await?, document(&self.target, path).await?)
+            .await
     }
 
     /// Makes the document at `path`, which the target has as `existing`, equal to `source`.

@@ -219,16 +219,16 @@ impl Migration<'_, '_> {
         }
     }
 
-    /// Reports the clients of the OIDC provider.
-    pub async fn report_oidc_clients(&self) -> Result<(), RequestError> {
-        let clients = match self.source.list("identity/oidc/client/").await {
+    /// Reports the objects in a folder of the OIDC provider of the source, except the one that is built in.
+    pub async fn report_oidc_objects(&self, folder: &str, built_in: &str) -> Result<(), RequestError> {
+        let names = match self.source.list(folder).await {
             // The source has no provider either.
             Err(error) if error.status() == Some(400) => Vec::new(),
             listed => listed?,
         };
-        for name in clients {
-            let reason = "the target is no OIDC provider; keep the old server for this client";
-            self.report(&format!("identity/oidc/client/{name}"), reason);
+        for name in names.into_iter().filter(|name| name != built_in) {
+            let reason = "the target is no OIDC provider; keep the old server for its clients";
+            self.report_if_selected(&format!("{folder}{name}"), reason);
         }
         Ok(())
     }

@@ -211,7 +211,10 @@ impl Migration<'_, '_> {
             source.settings.get(name) != Some(value) && !is_temporary(name)
         };
         let change = match target.settings.iter().any(differs) {
-            true if target.settings != Metadata::without_versions().settings => {
+            // A client can have reset the settings of a secret that has versions.
+            true if !target.versions.is_empty()
+                || target.settings != Metadata::without_versions().settings =>
+            {
                 Change::Replace("the target has other metadata".to_owned())
             }
             false if !is_behind && found.deleted.is_empty() && found.destroyed.is_empty() => {

@@ -334,9 +334,7 @@ impl Migration<'_, '_> {
             self.pass.set(Pass::Compare);
             self.copy_all().await?;
         }
-        if self.selection.is_everything() {
-            self.report_uncopied().await?;
-        }
+        self.report_uncopied().await?;
         for path in self.selection.unused() {
             self.report(
                 path,
@@ -424,6 +422,13 @@ impl Migration<'_, '_> {
     /// Reports an item that this command cannot copy, so that the operator has to create it.
     fn report(&self, path: &str, reason: impl Into<String>) {
         self.report.borrow_mut().add_to_do(path, reason.into());
+    }
+
+    /// Like [`report`](Self::report), but only if `-path` selects the item.
+    fn report_if_selected(&self, path: &str, reason: impl Into<String>) {
+        if self.selection.contains(path) {
+            self.report(path, reason);
+        }
     }
 
     /// Adds a remark that needs no action to the report.

@@ -55,7 +55,13 @@ impl Migration<'_, '_> {
             } else if is_version_2 {
                 // A secret can have the name `config`, so the report uses the path of the settings.
                 let config = format!("{}config", mount.content);
-                self.count(mounts_row, &mount.settings, self.copy_config(&mount.settings, &config)).await?;
+                let secrets = format!("{}metadata/", mount.content);
+                self.count(
+                    mounts_row,
+                    &mount.settings,
+                    self.copy_config_unless_used(&mount.settings, &config, &secrets),
+                )
+                .await?;
                 self.copy_kv2(&mount.content).await?;
             } else {
                 self.copy_kv1(&mount.content).await?;

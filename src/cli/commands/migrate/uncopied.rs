@@ -23,6 +23,14 @@ const UNSUPPORTED: [(&str, &str); 4] = [
     ("sys/namespaces/", "a child namespace is copied by a run with -namespace"),
 ];
 
+/// The folders of Vault's OIDC provider, with the object that each has from the start.
+const OIDC_PROVIDER: [(&str, &str); 4] = [
+    ("identity/oidc/client/", ""),
+    ("identity/oidc/provider/", "default"),
+    ("identity/oidc/scope/", ""),
+    ("identity/oidc/assignment/", "allow_all"),
+];
+
 /// Settings of the whole server, which are compared.
 const SERVER_SETTINGS: [&str; 4] =
     ["sys/config/cors", "sys/quotas/config", "sys/rotate/config", "sys/storage/raft/autopilot/configuration"];
@@ -43,21 +51,29 @@ const CONFIGURATION: &str = "sys/config/state/sanitized";
 impl Migration<'_, '_> {
     /// Reports audit devices, settings of the server, and features that Keystead lacks.
     pub async fn report_uncopied(&self) -> Result<(), RequestError> {
-        let note = "tokens and leases are not copied; clients log in again";
-        self.report.borrow_mut().add_note("auth/token/", note.to_owned());
-        self.note("*", "the creation times and the authors of objects are not copied");
-        for (folder, reason) in UNSUPPORTED {
+        let selection = &self.selection;
+        if selection.is_everything() {
+            self.note("auth/token/", "tokens and leases are not copied; clients log in again");
+            self.note("*", "creation times, the authors of objects and the counts of clients are not copied");
+        }
+        for (folder, reason) in UNSUPPORTED.into_iter().filter(|(folder, _)| selection.reaches(folder)) {
             for name in self.or_report(folder, self.source.list(folder)).await?.unwrap_or_default() {
-                self.report(&format!("{folder}{name}"), reason);
+                self.report_if_selected(&format!("{folder}{name}"), reason);
             }
         }
-        for path in SERVER_SETTINGS {
+        for path in SERVER_SETTINGS.into_iter().filter(|path| selection.contains(path)) {
             self.or_report(path, self.compare_settings(path)).await?;
         }
-        self.or_report("sys/audit", self.report_audit_devices()).await?;
-        self.or_report("identity/oidc/client/", self.report_oidc_clients()).await?;
-        self.or_report("sys/mounts/cubbyhole/tune", self.compare_lease_limits()).await?;
-        self.or_report(CONFIGURATION, self.report_configuration()).await?;
+        if selection.reaches("sys/audit/") {
+            self.or_report("sys/audit", self.report_audit_devices()).await?;
+        }
+        for (folder, built_in) in OIDC_PROVIDER.into_iter().filter(|(folder, _)| selection.reaches(folder)) {
+            self.or_report(folder, self.report_oidc_objects(folder, built_in)).await?;
+        }
+        if selection.contains(CONFIGURATION) {
+            self.or_report("sys/mounts/cubbyhole/tune", self.compare_lease_limits()).await?;
+            self.or_report(CONFIGURATION, self.report_configuration()).await?;
+        }
         Ok(())
     }
 
@@ -71,6 +87,9 @@ impl Migration<'_, '_> {
             options
         };
         for (path, device) in self.source.read("sys/audit").await?.unwrap_or_default() {
+            if !self.selection.contains(&format!("sys/audit/{path}")) {
+                continue;
+            }
             let kind = text(&device, "type");
             let reason = match existing.get(&path).map(|copy| differences(&options(&device), &options(copy)))
             {

@@ -471,6 +471,10 @@ async fn a_write_in_the_target_is_never_replaced_without_force() {
     for key in written {
         assert_eq!(get(target, key, 2).await, "new", "{key}");
     }
+    // This limit would remove versions that only the target has.
+    vault.write("secret/config", json!({ "max_versions": 1 })).await;
+    assert!(reason(&run(&[]).await.1, "sys/mounts/secret/").contains("max_versions"));
+    assert_eq!(read(target, "secret/config").await["max_versions"], 0);
 }
 
 #[tokio::test]
@@ -582,6 +586,7 @@ async fn every_restriction_is_copied_or_an_item_to_do() {
         ("sys/config/state/sanitized", "x_forwarded_for_authorized_addrs"),
     ];
     assert_to_do(&run(&[]).await, &expected);
+    assert_to_do(&run(&["-path=sys/config/"]).await, &expected[6..]);
     assert_eq!(read(target, &entity).await["disabled"], true);
     let path = format!("identity/mfa/method/totp/{}", method["method_id"].as_str().unwrap());
     assert_eq!(read(target, &path).await, read(source, &path).await);
