@@ -9,6 +9,8 @@
 //! Revoking a prefix is a single small write, too: a `Revocation` invalidates all tokens that were
 //! created below the prefix until then. Their records are deleted in the background.
 
+use std::collections::BTreeMap;
+
 use bincode::{Decode, Encode};
 use keystead_storage::{Child, EncryptedState, FolderKey, RecordKey};
 
@@ -80,8 +82,8 @@ record!(FirstMinute, DUE);
 /// path of a request cannot contain it.
 const METHOD_PREFIX: &str = "auth//";
 
-/// This stands for all batch tokens. It replaces the oldest revocations when they are too many.
-const ALL_BATCH_TOKENS: &str = "auth//batch";
+/// Followed by a prefix, this revokes only batch tokens. It replaces revocations that are forgotten.
+const BATCH_PREFIX: &str = "batch//";
 
 /// A revoked prefix.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
@@ -117,8 +119,9 @@ impl Revocations {
     }
 
     /// Whether a batch token is as old as a revocation that is no longer stored.
-    pub fn covers_batch(&self, created_ms: u64) -> bool {
-        self.0.first().is_some_and(|ended| ended.prefix == ALL_BATCH_TOKENS && created_ms <= ended.at_ms)
+    pub fn covers_batch(&self, path: &str, created_ms: u64) -> bool {
+        let ended = self.0.iter().filter(|ended| created_ms <= ended.at_ms);
+        ended.filter_map(|ended| ended.prefix.strip_prefix(BATCH_PREFIX)).any(|prefix| is_below(path, prefix))
     }
 
     /// Notes that the records below a prefix are deleted. The prefix is removed, unless it can
@@ -132,18 +135,28 @@ impl Revocations {
     }
 
     /// Makes room without reviving a token: older batch tokens end with a forgotten revocation.
+    ///
+    /// The mount with most revocations loses its oldest one, so a client cannot end the tokens of others.
     fn forget_oldest(&mut self) {
-        let can_go = |ended: &Revocation| ended.cleared && ended.prefix != ALL_BATCH_TOKENS;
-        while self.0.iter().filter(|ended| can_go(ended)).map(|ended| ended.prefix.len() + 24).sum::<usize>()
-            > MAX_CLEARED_BYTES
-            && let Some(oldest) = self.0.iter().position(can_go)
-        {
+        loop {
+            let mut bytes = BTreeMap::<&str, usize>::new();
+            for ended in self.0.iter().filter(|ended| ended.cleared) {
+                *bytes.entry(wider_prefix(&ended.prefix)).or_default() += ended.prefix.len() + 24;
+            }
+            let is_full = bytes.values().sum::<usize>() > MAX_CLEARED_BYTES;
+            let Some((wider, _)) = bytes.into_iter().max_by_key(|(_, bytes)| *bytes).filter(|_| is_full)
+            else {
+                return;
+            };
+            let prefix = format!("{BATCH_PREFIX}{wider}");
+            let can_go = |ended: &Revocation| {
+                ended.cleared && ended.prefix != prefix && wider_prefix(&ended.prefix) == wider
+            };
+            let Some(oldest) = self.0.iter().position(can_go) else { return };
             let at_ms = self.0.remove(oldest).at_ms;
-            match self.0.first_mut().filter(|first| first.prefix == ALL_BATCH_TOKENS) {
-                Some(all) => all.at_ms = all.at_ms.max(at_ms),
-                None => {
-                    self.0.insert(0, Revocation { prefix: ALL_BATCH_TOKENS.to_owned(), at_ms, cleared: true })
-                }
+            match self.0.iter_mut().find(|ended| ended.prefix == prefix) {
+                Some(known) => known.at_ms = known.at_ms.max(at_ms),
+                None => self.0.push(Revocation { prefix, at_ms, cleared: true }),
             }
         }
     }
@@ -177,6 +190,14 @@ pub(crate) fn restore_method(method: MountId, txn: &mut Transaction) -> Result<(
         all.store(txn)?;
     }
     Ok(())
+}
+
+/// Returns `auth/NAME` for a prefix below it, and `auth` for any other revocation.
+fn wider_prefix(prefix: &str) -> &str {
+    match prefix.strip_prefix("auth/").and_then(|below| below.split('/').next()) {
+        None | Some("") => "auth",
+        Some(name) => &prefix[.."auth/".len() + name.len()],
+    }
 }
 
 fn is_below(path: &str, prefix: &str) -> bool {
@@ -495,12 +516,15 @@ mod tests {
         let mut all = Revocations::default();
         for at_ms in 1..=300 {
             all.0.push(Revocation {
-                prefix: format!("auth/{at_ms}/{}", "x".repeat(1_000)),
+                prefix: format!("auth/team/{at_ms}{}", "x".repeat(1_000)),
                 at_ms,
                 cleared: true,
             });
             all.forget_oldest();
         }
-        assert!(all.0.len() < 300 && all.covers_batch(1) && !all.covers_batch(100));
+        assert!(
+            all.0.len() < 300 && all.covers_batch("auth/team/1", 1) && !all.covers_batch("auth/team/1", 100)
+        );
+        assert!(!all.covers_batch("auth/other/login", 1));
     }
 }

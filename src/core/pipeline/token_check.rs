@@ -46,7 +46,7 @@ impl Core {
             let ended = revocations.as_ref().is_some_and(|all| {
                 all.covers(&record.path, record.created_ms)
                     || (record.token_type == crate::token::TokenType::Batch
-                        && all.covers_batch(record.created_ms))
+                        && all.covers_batch(&record.path, record.created_ms))
                     || record.mount.is_some_and(|method| all.covers_method(method, record.created_ms))
             });
             if ended {
