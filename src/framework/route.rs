@@ -42,7 +42,8 @@ pub enum Access {
 /// A further right that an endpoint needs, on another path than its own.
 ///
 /// For an engine, that path is below the mount. `{name}` is a value from the path of the request.
-/// `<field>` at the end stands for each value of a field of the request.
+/// `<field>` at the end stands for each value of a field of the request. Without such a field,
+/// `update` counts only if its rule has no limits on fields or wrapping.
 #[derive(Debug, Clone, Copy)]
 pub enum Also {
     /// This capability. It is the one that Vault demands for the same effect.

@@ -110,7 +110,7 @@ impl TokenParams {
                 "alias_metadata is not supported yet for this auth method; set custom_metadata of the alias";
             return Err(ApiError::invalid(text));
         }
-        if fields.token_strictly_bind_ip == Some(true) {
+        if fields.token_strictly_bind_ip.unwrap_or(false) {
             return Err(ApiError::invalid("token_strictly_bind_ip is not supported; set token_bound_cidrs"));
         }
         let seconds = |sent: Option<Ttl>, current: u64| sent.map_or(current, |ttl| ttl.0);

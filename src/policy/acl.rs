@@ -281,6 +281,13 @@ impl Acl {
         if self.root { vec!["root"] } else { granted.collect::<CapabilitySet>().names() }
     }
 
+    /// Whether the rule for a path restricts the fields of requests, or demands a wrapped response.
+    pub fn restricts_fields(&self, path: &RequestPath) -> bool {
+        self.rule(path, path.as_str(), false).is_some_and(|Merged { rule, .. }| {
+            has_parameter_rules(rule) || rule.min_wrapping_ttl_s > 0 || rule.max_wrapping_ttl_s > 0
+        })
+    }
+
     /// Returns the `deny` for a name in a folder, unless the whole folder is denied.
     ///
     /// `path` returns the path of a name.
@@ -529,12 +536,15 @@ fn check_rule(rule: &Rule, request: &AclRequest<'_>) -> Reason {
     check_parameters(rule, request)
 }
 
+fn has_parameter_rules(rule: &Rule) -> bool {
+    !(rule.required_parameters.is_empty()
+        && rule.denied_parameters.is_empty()
+        && rule.allowed_parameters.is_empty())
+}
+
 /// Checks the fields of the body or query.
 fn check_parameters(rule: &Rule, request: &AclRequest<'_>) -> Reason {
-    if rule.required_parameters.is_empty()
-        && rule.denied_parameters.is_empty()
-        && rule.allowed_parameters.is_empty()
-    {
+    if !has_parameter_rules(rule) {
         return Reason::Allowed;
     }
     // Names are compared without regard to case, whichever spelling the engine reads.

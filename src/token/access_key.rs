@@ -41,7 +41,7 @@ pub struct AccessKey {
     pub created_ms: u64,
     /// Display name of the token that created the key.
     pub created_by: String,
-    /// The entity of that token. Its policies apply to the key, and disabling it stops the key.
+    /// The entity of that token. Its policies can only restrict the key, and disabling it stops the key.
     pub entity_id: String,
     /// The login of that token, whose metadata policy templates can use.
     pub login_alias: Option<LoginAlias>,

@@ -234,6 +234,16 @@ impl Authenticated {
         // A request to an engine already depends on the mounts. Others must not conflict with them.
         let mounts = txn.without_dependency(|txn| core.mounts.table(&unsealed.barrier, txn))?;
         let decision = rights::decide(&acl, &asked, &mounts);
+        if request.credential.is_some() && !record.entity_id.is_empty() {
+            // The entity of an access key can only restrict it.
+            let own = TokenRecord {
+                policies: record.policies.clone(),
+                ..TokenRecord::for_credential(String::new(), 0)
+            };
+            if !rights::decide(&*core.policies.acl(&own, unsealed, txn)?, &asked, &mounts).allowed() {
+                return Err(denied(route));
+            }
+        }
         if !decision.allowed() || (access == Access::Sudo && !decision.sudo) {
             return Err(denied(route));
         }

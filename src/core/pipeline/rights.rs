@@ -71,7 +71,10 @@ fn missing_right<'a>(
             Also::Needs(capability, _) | Also::NeedsIfWildcard(capability, _) => {
                 let other = other_path(name);
                 let reason = Reason::LacksElsewhere(capability, other.as_str().to_owned());
-                (!acl.grants(capability, &other)).then_some(AclDecision {
+                // Limits on the fields of Vault's endpoint say nothing about those of ours.
+                let is_limited =
+                    capability == Capability::Update && field.is_empty() && acl.restricts_fields(&other);
+                (!acl.grants(capability, &other) || is_limited).then_some(AclDecision {
                     reason,
                     sudo: false,
                     pattern: None,
@@ -91,9 +94,10 @@ fn names_in(data: &Map<String, Value>, field: &str, with_whole: bool) -> Vec<Str
     names.iter().map(|name| name.trim_matches('/').to_owned()).filter(|name| !name.is_empty()).collect()
 }
 
-/// Whether the last segment of a rule's pattern is that of a route.
+/// Whether the last segment of a rule's pattern is that of a route. `+/metadata/*` is for KV.
 fn names_endpoint(pattern: &str, route_path: &str) -> bool {
-    pattern.trim_end_matches(['*', '/']).rsplit('/').next() == route_path.rsplit('/').next()
+    !pattern.starts_with('+')
+        && pattern.trim_end_matches(['*', '/']).rsplit('/').next() == route_path.rsplit('/').next()
 }
 
 /// Whether policies allow a request, and why.

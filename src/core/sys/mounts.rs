@@ -58,13 +58,8 @@ pub(in crate::core) fn routes() -> Vec<Route> {
         route("sys/removed-mounts/*", &[Delete], Access::Sudo, writes(delete_removed)),
         route("sys/locked-users", &[Read], Access::Token, reads(locked_users)).without_field_warnings(),
         route("sys/locked-users/*", &[Update], Access::Token, writes(unlock_user)),
-        route("sys/remount", &[Update], Access::Sudo, writes(remount)).also(&[
-            Also::NoDeny("sys/mounts/<from>"),
-            Also::NoDeny("sys/mounts/<to>"),
-            // The path of an auth method begins with `auth/`.
-            Also::NoDeny("sys/<from>"),
-            Also::NoDeny("sys/<to>"),
-        ]),
+        route("sys/remount", &[Update], Access::Sudo, writes(remount))
+            .also(&[Also::NoDeny("sys/mounts/<from>"), Also::NoDeny("sys/mounts/<to>")]),
         route("sys/remount/status/*", &[Read], Access::Token, reads(remount_status)),
         route("sys/internal/ui/mounts", &[Read], Access::OptionalToken, reads(visible_mounts)),
         // `kv get` asks for the version of its mount first.
@@ -190,6 +185,13 @@ fn disable_mount(call: &Call<'_>, fields: DisableFields, txn: &mut Transaction) 
     }
     let mut table = MountTable::load(txn)?;
     let id = table.at(&path).map(|mount| mount.id);
+    let disabled = table.disabled.iter().rfind(|disabled| disabled.mount.path == path);
+    if let Some(disabled) = disabled.filter(|_| fields.force && id.is_none()) {
+        return Err(ApiError::invalid(format!(
+            "nothing was deleted, because {path} is disabled already; to delete its data, delete sys/removed-mounts/{}",
+            disabled.mount.id
+        )));
+    }
     if table.disable(&path, fields.force, txn.now_ms())? {
         table.store(txn)?;
         if is_for_auth(call) {
@@ -325,7 +327,7 @@ fn has_lockout(mount: &MountEntry) -> bool {
 }
 
 /// Moves a mount. A record keeps the result for `sys/remount/status`.
-fn remount(_: &Call<'_>, fields: RemountFields, txn: &mut Transaction) -> HandlerResult {
+fn remount(call: &Call<'_>, fields: RemountFields, txn: &mut Transaction) -> HandlerResult {
     let mount_path = |name: &str, sent: &str| -> Result<String, ApiError> {
         let text = sent.trim_matches('/');
         if text.is_empty() {
@@ -337,6 +339,13 @@ fn remount(_: &Call<'_>, fields: RemountFields, txn: &mut Transaction) -> Handle
             .map_err(|error| ApiError::invalid(format!("'{name}': {error}")))
     };
     let (from, to) = (mount_path("from", &fields.from)?, mount_path("to", &fields.to)?);
+    // The route declares this for secrets engines. An auth method has another endpoint.
+    for name in [&from, &to].into_iter().filter_map(|path| path.strip_prefix(AUTH)) {
+        let path = |name: &str| endpoint_of(&format!("{AUTH}{name}"));
+        if call.caller.acl().is_some_and(|acl| acl.denial_of_name(name, path).is_some()) {
+            return Err(ApiError::PermissionDenied);
+        }
+    }
     let mut table = MountTable::load(txn)?;
     table.remount(&from, &to)?;
     table.store(txn)?;
@@ -360,6 +369,25 @@ fn remount_status(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> Handle
     let found = MountMove::load_all(txn)?.into_iter().find(|made| made.id == id).ok_or(ApiError::NotFound)?;
     let info = json!({ "source_mount": found.from, "status": "success", "target_mount": found.to });
     Ok(ResponseBody::data(json::object([("migration_id", found.id.into()), ("migration_info", info)])))
+}
+
+/// Returns the path at which the mount with this path is enabled and disabled.
+fn endpoint_of(mount: &str) -> RequestPath {
+    let folder = if mount.starts_with(AUTH) { "sys/" } else { "sys/mounts/" };
+    RequestPath::for_policies(format!("{folder}{}", mount.trim_end_matches('/')))
+}
+
+/// Checks that the caller has a capability on the endpoint of a mount, as Vault demands it.
+fn check_right(call: &Call<'_>, capability: Capability, mount: &str) -> Result<(), ApiError> {
+    let path = endpoint_of(mount);
+    match call.caller.acl().is_none_or(|acl| acl.grants(capability, &path)) {
+        true => Ok(()),
+        false => Err(ApiError::Forbidden(format!(
+            "permission denied: this also needs {} on {}",
+            capability.name(),
+            path.as_str()
+        ))),
+    }
 }
 
 fn as_mount_path(path: &str) -> String {
@@ -391,12 +419,11 @@ fn restore_removed(call: &Call<'_>, fields: RestoreFields, txn: &mut Transaction
     let mut table = MountTable::load(txn)?;
     let which = as_mount_path(&fields.mount);
     let to = (!fields.to.is_empty()).then(|| as_mount_path(&fields.to));
+    let disabled = table.disabled.clone();
     let path = table.restore(&which, to.as_deref())?;
-    let endpoint = if path.starts_with(AUTH) { "sys/" } else { "sys/mounts/" };
-    let enabling = RequestPath::for_policies(format!("{endpoint}{}", path.trim_end_matches('/')));
-    if call.caller.acl().is_some_and(|acl| !acl.grants(Capability::Update, &enabling)) {
-        let text = format!("permission denied: this also needs update on {}", enabling.as_str());
-        return Err(ApiError::Forbidden(text));
+    let former = disabled.iter().filter(|one| table.at(&path).is_some_and(|mount| mount.id == one.mount.id));
+    for path in former.map(|one| &one.mount.path).chain([&path]) {
+        check_right(call, Capability::Update, path)?;
     }
     table.store(txn)?;
     if path.starts_with(AUTH) {
@@ -415,7 +442,11 @@ fn restore_removed(call: &Call<'_>, fields: RestoreFields, txn: &mut Transaction
 
 fn delete_removed(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> HandlerResult {
     let mut table = MountTable::load(txn)?;
-    if table.delete_disabled(call.path_below("sys/removed-mounts")) {
+    let id = call.path_below("sys/removed-mounts");
+    if let Some(disabled) = table.disabled.iter().find(|disabled| disabled.mount.id.to_string() == id) {
+        check_right(call, Capability::Delete, &disabled.mount.path)?;
+    }
+    if table.delete_disabled(id) {
         table.store(txn)?;
     }
     Ok(ResponseBody::NoContent)

@@ -81,6 +81,10 @@ async fn policy_for_vault_protects_a_key_from_our_endpoints() {
     let scheduled = client.call(Delete, "transit/keys/own/scheduled", json!({})).await;
     assert!(scheduled.unwrap_err().to_string().contains("deletion is not allowed"));
 
+    let limited = r#"path "transit/keys/*" { capabilities = ["update"] allowed_parameters = { auto_rotate_period = [] } }"#;
+    root(&node).write("sys/policies/acl/tested", json!({ "policy": limited })).await.unwrap();
+    assert!(is_denied(&client, Update, "transit/keys/prod/disable", json!({})).await);
+
     let client = with_rules(&node, &[("transit/keys/+/disable", &["update"])]).await;
     client.write("transit/keys/prod/disable", json!({})).await.unwrap();
 }
@@ -171,6 +175,25 @@ async fn deny_applies_to_a_name_in_the_body() {
     }
     let client = with_rules(&node, &[("identity/*", &["deny"]), ("identity/entity", &["update"])]).await;
     client.write("identity/entity", json!({ "name": "ana" })).await.unwrap();
+}
+
+#[tokio::test]
+async fn deny_for_a_mount_holds_while_it_is_disabled() {
+    let node = vault().await;
+    node.call(Delete, "sys/mounts/transit", "{}").await.unwrap();
+    let id = node.data("sys/removed-mounts").await.as_object().unwrap().keys().next().unwrap().clone();
+    let client =
+        with_rules(&node, &[("*", &ALL), ("sys/mounts/transit", &["deny"]), ("sys/auth/ldap", &["deny"])])
+            .await;
+    let restored =
+        client.write("sys/removed-mounts/restore", json!({ "mount": "transit", "to": "mine" })).await;
+    let deleted = client.call(Delete, &format!("sys/removed-mounts/{id}"), json!({})).await;
+    for refused in [restored, deleted] {
+        assert!(refused.unwrap_err().to_string().contains("on sys/mounts/transit"));
+    }
+    assert!(
+        is_denied(&client, Update, "sys/remount", json!({ "from": "auth/ldap", "to": "auth/mine" })).await
+    );
 }
 
 #[tokio::test]

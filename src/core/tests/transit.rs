@@ -219,10 +219,12 @@ async fn disabled_mount_is_kept_for_its_whole_time_after_a_restore() {
     let now_ms = Transaction::begin(barrier, &*leader.replica).now_ms();
     leader.replica.shared.apply_writes(vec![crate::state::restores::of_vault(barrier, now_ms).unwrap()]);
     pass(&leader, 2 * DAY_S).await;
-    let pending = async || leader.data("sys/pending-deletions").await["deletions"].clone();
-    assert_eq!(pending().await[0]["object"], "the disabled mount transit/");
+    let pending = async || leader.data("sys/pending-deletions").await;
+    assert!(pending().await["the disabled mount transit/"].is_string());
+    let forced = root(&leader).call(Operation::Delete, "sys/mounts/transit", json!({ "force": true })).await;
+    assert!(forced.unwrap_err().to_string().contains("disabled already"));
     pass(&leader, DAY_S + 10).await;
-    assert_eq!(pending().await, json!([]));
+    assert_eq!(pending().await, json!({}));
 }
 
 #[tokio::test]

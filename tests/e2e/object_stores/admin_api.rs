@@ -377,9 +377,10 @@ async fn access_key_keeps_the_entity_of_its_creator() {
     let setup = Setup::start(one_node()).await;
     let cluster = &setup.cluster;
     let rules = r#"path "sys/access-keys" { capabilities = ["update"] }
-                   path "transit/keys/*" { capabilities = ["update"] }"#;
+                   path "transit/keys/s*" { capabilities = ["update"] }"#;
     write(cluster, "sys/policies/acl/maker", json!({ "policy": rules })).await;
     let rules = r#"path "transit/keys/s1" { capabilities = ["deny"] }"#;
+    let rules = format!(r#"{rules} path "transit/keys/other" {{ capabilities = ["update"] }}"#);
     write(cluster, "sys/policies/acl/not-s1", json!({ "policy": rules })).await;
     write(cluster, "sys/auth/userpass", json!({ "type": "userpass" })).await;
     write(cluster, "auth/userpass/users/ana", json!({ "password": "p", "token_policies": "maker" })).await;
@@ -402,6 +403,7 @@ async fn access_key_keeps_the_entity_of_its_creator() {
     for (change, name, status) in [
         (json!({ "policies": "not-s1" }), "s1", 403),
         (json!({}), "s2", 200),
+        (json!({}), "other", 403),
         (json!({ "disabled": true }), "s3", 403),
     ] {
         write(cluster, &format!("identity/entity/id/{entity}"), change).await;
