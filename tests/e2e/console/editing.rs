@@ -110,7 +110,15 @@ async fn a_wrong_path_names_its_cause() {
 #[tokio::test]
 async fn an_ended_session_keeps_the_input() {
     let cluster = with_console(one_node()).ready().await.unwrap();
-    let token = token_with(&cluster, r#"path "secret/*" { capabilities = ["create"] }"#).await;
+    let policy = json!({ "policy": r#"path "secret/*" { capabilities = ["create", "read"] }"# });
+    api(&cluster, "PUT", "sys/policies/acl/writer", policy).await;
+    api(&cluster, "PUT", "sys/auth/userpass", json!({ "type": "userpass" })).await;
+    api(&cluster, "PUT", "auth/userpass/users/ana", json!({ "password": "p", "policies": "writer" })).await;
+    let log_in = async || {
+        let login = api(&cluster, "PUT", "auth/userpass/login/ana", json!({ "password": "p" })).await;
+        login["auth"]["client_token"].as_str().unwrap().to_owned()
+    };
+    let token = log_in().await;
     let mut browser = Browser::logged_in(cluster.at(0), &token).await;
     api(&cluster, "PUT", "auth/token/revoke", json!({ "token": token })).await;
     let (url, form) = ("/ui/secrets/secret/db?view=edit", edit("0", "typed-value"));
@@ -118,7 +126,7 @@ async fn an_ended_session_keeps_the_input() {
     assert_page(&page, 403, "Your session has ended");
     assert_page(&page, 403, "typed-value");
 
-    browser.post("/ui/login", &[("method", "token"), ("token", &cluster.keys().root_token)]).await;
+    browser.post("/ui/login", &[("method", "token"), ("token", &log_in().await)]).await;
     assert_eq!(browser.post(url, &form).await.status, 303, "the old form works after a new login");
 }
 
