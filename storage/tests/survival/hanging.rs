@@ -32,6 +32,8 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL: Duration = Duration::from_millis(2);
 /// Minimum number of disk accesses of a new segment, a truncation, a vote and a purge.
 const LEAST: u64 = 15;
+/// Number of rounds with fewer accesses that are repeated. With sled, the number varies from round to round.
+const MAX_SHORT_ROUNDS: u32 = 3;
 
 /// Reports the number of accesses at which the disk has hung.
 ///
@@ -49,7 +51,7 @@ pub fn report(base: &Path, engine: LogEngineName) -> Result<String, String> {
 
 /// Returns the number of accesses at which the disk has hung.
 fn hang_everywhere(dir: &DataDir, log: &SegmentLog, faults: &Faults) -> Result<u64, String> {
-    let (mut next, mut nth) = (1, 0);
+    let (mut next, mut nth, mut short_rounds) = (1, 0, 0);
     loop {
         faults.set(&[Rule::on(&OPS).at("/data/").skip(nth).times(1).hangs()]).map_err(|e| e.to_string())?;
         let last = fill_segment(next, false);
@@ -64,6 +66,7 @@ fn hang_everywhere(dir: &DataDir, log: &SegmentLog, faults: &Faults) -> Result<u
         match struck {
             true => (next, nth) = (last, nth + 1),
             false if nth > LEAST => return Ok(nth),
+            false if short_rounds < MAX_SHORT_ROUNDS => (next, short_rounds) = (last, short_rounds + 1),
             false => return Err(format!("it accessed the disk only {nth} times")),
         }
     }
