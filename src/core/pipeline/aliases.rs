@@ -64,7 +64,7 @@ impl Core {
         let (unsealed, replica) = self.open()?;
         let known = resolved(&unsealed, &mut Transaction::begin(&unsealed.barrier, &*replica));
         // Most requests have the name of an object that this node knows. They need not wait.
-        if matches!(known, Ok((path, true)) if path == request.path) {
+        if matches!(&known, Ok((path, true)) if *path == request.path) {
             return Ok(());
         }
         drop((unsealed, replica));
@@ -77,8 +77,12 @@ impl Core {
         });
         match read.await {
             Ok(Some(path)) => request.path = path,
-            // The leader replaces the aliases for a node that lags.
-            Ok(None) | Err(ApiError::LeaderOnly) => {}
+            // The leader replaces the aliases for a node that lags. But that node may catch up and run
+            // the request itself, so its rules must already ignore the case of the name.
+            Ok(None) | Err(ApiError::LeaderOnly) => match known {
+                Ok((path, _)) if path.folded_from().is_some() => request.path = path,
+                _ => {}
+            },
             Err(error) => return Err(error),
         }
         Ok(())

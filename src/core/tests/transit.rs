@@ -7,7 +7,7 @@ use rustls::pki_types::{PrivateKeyDer, pem::PemObject as _};
 use serde_json::{Value, json};
 
 use super::{
-    mount_view::pass,
+    mount_view::{commit, pass},
     token::{Client, make, root},
 };
 use crate::{
@@ -225,6 +225,24 @@ async fn disabled_mount_is_kept_for_its_whole_time_after_a_restore() {
     assert!(forced.unwrap_err().to_string().contains("disabled already"));
     pass(&leader, DAY_S + 10).await;
     assert_eq!(pending().await, json!({}));
+}
+
+#[tokio::test]
+async fn deletion_without_a_period_waits_30_days_after_a_restore() {
+    let (leader, _standby) = cluster_with_key(json!({})).await;
+    for task in [["destroy-in-hsm", "main"], ["prune", "id"]] {
+        commit(&leader, "transit", |view| view.schedule(view.now_ms(), &task));
+    }
+    leader.replica.shared.advance(std::time::Duration::from_secs(1));
+    let barrier = &leader.node.unsealed().unwrap().barrier;
+    let now_ms = Transaction::begin(barrier, &*leader.replica).now_ms();
+    leader.replica.shared.apply_writes(vec![crate::state::restores::of_vault(barrier, now_ms).unwrap()]);
+    pass(&leader, 29 * DAY_S).await;
+    let time = crate::logical::time::rfc3339((now_ms + 30 * DAY_S * 1_000).next_multiple_of(1_000));
+    let pending = leader.data("sys/pending-deletions").await;
+    for object in ["removed keys in the HSM main", "removed versions of the key id"] {
+        assert_eq!(pending[format!("{object} of transit/")], time, "{pending}");
+    }
 }
 
 #[tokio::test]
