@@ -24,7 +24,7 @@ pub use self::{
         TRIM_SLASHES, is_reserved,
     },
     parsed_cache::{Cacheable, ParsedCache},
-    preparation::{Preparation, preparing_client},
+    preparation::{Preparation, Prepared, preparing_client},
     record_cache::RecordCache,
     transaction::{
         ListEntry, ListingPermit, Transaction, open_any, open_response, record_key, seal_record,

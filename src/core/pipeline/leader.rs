@@ -10,6 +10,7 @@ use keystead_raft::{Consensus, ProposeError, ProposeOutcome};
 
 use super::{
     Action, MAX_RERUNS, NodeCall, RequestContext, Route, UncheckedCall, UseLimit,
+    record_locks::Ticket,
     route::{NodeFn, TxnFn},
     single_flight::LeaderOutcome,
 };
@@ -17,7 +18,7 @@ use crate::{
     core::Core,
     logical::{ApiError, HandlerResult, Operation, Request, Response, ResponseBody},
     secret::random_array,
-    state::{ListingPermit, Transaction, blocking_if, open_response},
+    state::{ListingPermit, Preparation, Prepared, Transaction, blocking_if, open_response},
     token::Unsealed,
 };
 
@@ -148,33 +149,9 @@ async fn run_transaction(
                     "the records of this request keep changing; try again".to_owned(),
                 ));
             }
-            // Work that a write has made obsolete gets a moment without writes, unless it calls
-            // another server.
-            let is_protected = prepared.is_some() && preparation.is_on_cpu();
-            let exclusive = is_protected || preparation.is_exclusive();
-            let (turn_locks, record_locks) = {
-                let based_on = |applies: bool| preparation.records().filter(move |_| applies);
-                (
-                    core.preparation_locks.lock_set(based_on(exclusive), [], based_on(exclusive)),
-                    core.record_locks.lock_set(based_on(is_protected), [], []),
-                )
-            };
-            if !turn.lock_or_enqueue(&turn_locks) {
-                ticket.release();
-                turn.wait().await;
-            } else if !ticket.lock_or_enqueue(&record_locks) {
-                ticket.wait().await;
-            } else {
-                preparations += 1;
-                let mut work = std::pin::pin!(preparation.run(&request.client_address));
-                let early = tokio::time::timeout(MAX_PROTECTION, work.as_mut()).await;
-                prepared = Some(Arc::new(match early {
-                    Ok(result) => result?,
-                    Err(_) => {
-                        ticket.release();
-                        work.await?
-                    }
-                }));
+            let slow_work = prepare(core, request, preparation, prepared.is_some(), &mut ticket, &mut turn);
+            if let Some(result) = Box::pin(slow_work).await? {
+                (prepared, preparations) = (Some(Arc::new(result)), preparations + 1);
             }
             continue;
         }
@@ -207,6 +184,45 @@ async fn run_transaction(
     }
     tracing::error!(route = call.route.path, "a request kept conflicting although it held its locks");
     Err(ApiError::Busy("too many conflicting writes; try again".to_owned()))
+}
+
+/// Does the slow work of a request. `None` if it had to wait for a lock, so the request must run again first.
+///
+/// `ticket` holds the locks on records, and `turn` those of exclusive preparations. `is_repeated` says
+/// that a write has made an earlier result obsolete.
+async fn prepare(
+    core: &Core,
+    request: &Request,
+    preparation: Preparation,
+    is_repeated: bool,
+    ticket: &mut Ticket<'_>,
+    turn: &mut Ticket<'_>,
+) -> Result<Option<Prepared>, ApiError> {
+    // Repeated work locks its records for a moment, unless it calls another server.
+    let is_protected = is_repeated && preparation.is_on_cpu();
+    let exclusive = is_protected || preparation.is_exclusive();
+    let (turn_locks, record_locks) = {
+        let based_on = |applies: bool| preparation.records().filter(move |_| applies);
+        (
+            core.preparation_locks.lock_set(based_on(exclusive), [], based_on(exclusive)),
+            core.record_locks.lock_set(based_on(is_protected), [], []),
+        )
+    };
+    if !turn.lock_or_enqueue(&turn_locks) {
+        ticket.release();
+        turn.wait().await;
+        return Ok(None);
+    }
+    if !ticket.lock_or_enqueue(&record_locks) {
+        ticket.wait().await;
+        return Ok(None);
+    }
+    let mut work = std::pin::pin!(preparation.run(&request.client_address));
+    if let Ok(result) = tokio::time::timeout(MAX_PROTECTION, work.as_mut()).await {
+        return result.map(Some);
+    }
+    ticket.release();
+    work.await.map(Some)
 }
 
 /// Whether a request has to go through the log.
