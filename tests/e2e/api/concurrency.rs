@@ -78,6 +78,8 @@ const WRITES: &[&str] = &[
     r#"PUT identity/entity/name/@ {"policies":"@"}"#,
     r#"PUT identity/group/name/@ {"policies":"@","member_entity_ids":[],"member_group_ids":[]}"#,
     r#"PUT identity/mfa/method/totp {"method_name":"@","issuer":"@"}"#,
+    r#"PUT identity/import/entity {"id":"0a1b2c3d-0000-4000-8000-000000000001","name":"imported"}"#,
+    r#"PUT identity/import/group {"id":"0a1b2c3d-0000-4000-8000-000000000002","name":"imported"}"#,
     "DELETE identity/group/name/@",
     "DELETE identity/entity/name/@",
     r#"PUT identity/oidc/config {"issuer":"https://@.example"}"#,
