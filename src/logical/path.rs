@@ -52,7 +52,7 @@ pub struct RequestPath {
     sent: Option<Box<str>>,
     /// The canonical path before its aliases were replaced, if it had any.
     with_aliases: Option<Box<str>>,
-    /// Index of the segment at which a name begins whose case does not matter.
+    /// Index of the first segment that policies compare without case. It is 3 for `sys/policies/acl/Admin`.
     folded_from: Option<usize>,
 }
 

@@ -20,7 +20,7 @@ use crate::keys::{certificates_from_pem, certified_key, read_file};
 use crate::peer::parse_certificate;
 use crate::{Error, Result, provider, public_key, system_roots};
 
-/// Size of the smallest RSA key whose signatures rustls verifies.
+/// Minimum size of an RSA key in bits. rustls refuses smaller keys.
 const MIN_RSA_BITS: usize = 2048;
 
 /// TLS settings of a client of the API port: the command line, or a node that joins a cluster.

@@ -15,7 +15,7 @@ use crate::{
     token,
 };
 
-/// Returns the decision of the policies about a request whose path is canonical and has no aliases.
+/// Checks a request against the policies. The caller has made its path canonical and replaced its aliases.
 pub fn decide<'a>(acl: &'a Acl, request: &AclRequest<'_>, mounts: &MountTable) -> AclDecision<'a> {
     let decision = acl.authorize(request);
     if !decision.allowed() || acl.is_root() {
