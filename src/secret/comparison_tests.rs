@@ -126,7 +126,7 @@ fn case_17_secrets_are_not_compared_with_operators() {
     );
     assert_eq!(secret_operands("shares > 0 && reset.nonce == nonce;"), ["reset.nonce", "nonce"]);
     assert!(secret_operands("if machine == stage && tag.key_term == key_term").is_empty());
-    for (path, text) in ["src", "client/src", "raft/src", "tls/src"].into_iter().flat_map(sources) {
+    for (path, text) in ["src", "crates/client/src", "raft/src", "tls/src"].into_iter().flat_map(sources) {
         for (n, line) in text.lines().enumerate().filter(|(_, line)| !line.trim_start().starts_with("//")) {
             let found = secret_operands(line);
             assert!(found.is_empty(), "{}:{}: {found:?}: compare with ct_eq", path.display(), n + 1);

@@ -1,7 +1,7 @@
 //! The life cycle of keys, encryption, and the example program.
 
 #[expect(dead_code, reason = "the test calls `run` instead of `main`")]
-#[path = "../../../../client/examples/encrypt_file.rs"]
+#[path = "../../../../crates/client/examples/encrypt_file.rs"]
 mod encrypt_file;
 
 use std::{
