@@ -1,6 +1,6 @@
 //! Benchmarks of real clusters: throughput, latency, CPU time, memory and disk usage.
 //!
-//! `benches/run [--quick] [--seconds N] [--secrets N] [--tokens N] [--format=json] [--strict]
+//! `tests/benches/run [--quick] [--seconds N] [--secrets N] [--tokens N] [--format=json] [--strict]
 //! [--binary FILE] [--against FILE] [--vault FILE] [NAME]...`
 //!
 //! Each benchmark has a name such as `three/leader/get/128`. `NAME` selects those that contain it.
@@ -9,7 +9,7 @@
 //! responses, and appends to a file with group commit. A failed request ends the run with an error.
 //! With `--strict`, a missed goal does too.
 //!
-//! If the first argument is `train`, the program only creates load for `benches/pgo`.
+//! If the first argument is `train`, the program only creates load for `tests/benches/pgo`.
 
 mod access;
 mod args;

@@ -1,4 +1,4 @@
-//! Creates typical load for a profile-guided build, see `benches/pgo`.
+//! Creates typical load for a profile-guided build, see `tests/benches/pgo`.
 
 use keystead_drill::Builder;
 

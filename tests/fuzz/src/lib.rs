@@ -5,7 +5,7 @@
 //! compiler:
 //!
 //! - as an ordinary test, with random programs, for one second or `BOLERO_RANDOM_TEST_TIME_MS`;
-//! - guided by code coverage: `fuzz/guided 60 state_rows`. It saves failing inputs in
+//! - guided by code coverage: `tests/fuzz/guided 60 state_rows`. It saves failing inputs in
 //!   `__fuzz__/<test>/crashes` beside the test. The ordinary test then runs them first.
 //!
 //! A failure prints the input in hex and the seed. `BOLERO_RANDOM_SEED` repeats it.
