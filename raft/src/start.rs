@@ -27,6 +27,7 @@ use crate::{
     },
     keys::{accepted::trust_directory_cas, remote_unseal::RemoteUnseal, rotation::TlsKeys},
     leadership::{
+        acknowledgements::Acknowledgements,
         monitor::{LeaderContact, LeadershipMonitor, send_heartbeats},
         node_status::LocalStatus,
         read_index::{ReadContext, ReadIndex},
@@ -318,10 +319,12 @@ async fn start(config: ReplicaConfig, requests: runtime::Handle) -> Result<Repli
     let spools = Arc::new(Spools::new(config.dir.snapshots_dir()));
     let (applied_sender, applied) = watch::channel(applied_index);
     let announced = Arc::new(AnnouncedCommit::default());
+    let acknowledgements = Arc::new(Acknowledgements::default());
     let network = NetworkFactory {
         pool: pool.clone(),
         timeouts,
         announced: announced.clone(),
+        acknowledgements: acknowledgements.clone(),
         has_resigned: Arc::default(),
         metrics: Arc::default(),
     };
@@ -366,6 +369,7 @@ async fn start(config: ReplicaConfig, requests: runtime::Handle) -> Result<Repli
         applied: applied.clone(),
         transfers: transfers.clone(),
         announced,
+        acknowledgements,
     });
 
     let connections = Arc::new(Connections::default());

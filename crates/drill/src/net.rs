@@ -129,6 +129,13 @@ impl Net {
         });
     }
 
+    /// Ends one block. Its data then arrives.
+    pub fn unblock(&self, dialler: usize, dialled: usize, direction: Direction) {
+        self.shared.rules.send_modify(|rules| {
+            rules.stalled.remove(&((Some(dialler), dialled), direction));
+        });
+    }
+
     /// Blocks all data between a node and the others. Connections stay open, as in a partition.
     pub fn isolate(&self, node: usize) {
         for other in (0..self.shared.pids.len()).filter(|other| *other != node) {

@@ -5,7 +5,10 @@
 //! requests the leader's index, in one exchange for all waiting reads, and waits until it has
 //! applied that entry.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use keystead_storage::Safety;
@@ -13,7 +16,10 @@ use openraft::{Instant as _, raft::linearizable_read::LinearizerOption};
 use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
 
-use super::transfer::LeadershipTransfers;
+use super::{
+    acknowledgements::{Acknowledgements, Sent},
+    transfer::LeadershipTransfers,
+};
 use crate::{
     clock::{ClusterClock, SuspendWatch},
     cluster_view::ClusterView,
@@ -48,6 +54,8 @@ pub(crate) struct ReadContext {
     pub transfers: Arc<LeadershipTransfers>,
     /// Commit index that this node announced to its followers.
     pub announced: Arc<AnnouncedCommit>,
+    /// The messages that the other voters have answered.
+    pub acknowledgements: Arc<Acknowledgements>,
 }
 
 /// Confirms linearizable reads on any node (Raft dissertation, section 6.4).
@@ -165,6 +173,7 @@ impl ReadContext {
 
     /// Confirms the leadership with a round of acknowledgements. Returns the term and the read index.
     async fn ask_majority(&self) -> Result<(u64, u64), ReadError> {
+        let sent = Sent { term: self.leading_term(None).ok_or(ReadError::NoLeader)?, at: Instant::now() };
         let timeout = self.view.timeouts.answer();
         let option = LinearizerOption::new(Some(Duration::ZERO), true).with_wait_timeout(timeout);
         // openraft does not answer while its vote waits for a hanging disk.
@@ -173,15 +182,31 @@ impl ReadContext {
             openraft::errors::RaftError::Fatal(fatal) => ReadError::Stopped(fatal.to_string()),
             openraft::errors::RaftError::APIError(_) => ReadError::NoLeader,
         })?;
-        Ok((self.leading_term(None).ok_or(ReadError::NoLeader)?, linearizer.read_log_id().index()))
+        // openraft has sent heartbeats, but an older answer may have satisfied it.
+        if !self.is_only_voter() {
+            let answered = self.acknowledgements.wait_for_majority(sent);
+            tokio::time::timeout(timeout, answered).await.map_err(|_| ReadError::Timeout)?;
+        }
+        match self.leading_term(None) == Some(sent.term) {
+            true => Ok((sent.term, linearizer.read_log_id().index())),
+            false => Err(ReadError::NoLeader),
+        }
     }
 
     /// Returns the term of this node if it leads, and a majority has confirmed that within `max_age`.
     fn leading_term(&self, max_age: Option<Duration>) -> Option<u64> {
         let leader = self.view.raft.as_leader().ok()?;
-        let is_fresh = |max_age| leader.last_quorum_acked().is_some_and(|at| at.elapsed() < max_age);
+        // openraft's time follows a change of the voters at once, and ours with the next answer.
+        let is_fresh = |max_age| {
+            leader.last_quorum_acked().is_some_and(|at| at.elapsed() < max_age)
+                && self.acknowledgements.majority_at(leader.term()).is_some_and(|at| at.elapsed() < max_age)
+        };
         // A single voter needs no lease. Checked last, because openraft copies the membership for it.
-        (max_age.is_none_or(is_fresh) || self.view.raft.voter_ids().count() == 1).then(|| leader.term())
+        (max_age.is_none_or(is_fresh) || self.is_only_voter()).then(|| leader.term())
+    }
+
+    fn is_only_voter(&self) -> bool {
+        self.view.raft.voter_ids().count() == 1
     }
 
     /// Whether the lease of a barrier still held when the read was done.

@@ -38,6 +38,7 @@ use super::{
     wire,
 };
 use crate::{
+    leadership::acknowledgements::{Acknowledgements, Sent},
     state::machine::SnapshotData,
     timeouts::Timeouts,
     types::{Member, RpcError, TypeConfig, io_error},
@@ -61,6 +62,8 @@ pub(crate) struct NetworkFactory {
     pub timeouts: Timeouts,
     /// Records the announced commit index.
     pub announced: Arc<AnnouncedCommit>,
+    /// Records the answers to heartbeats and appends.
+    pub acknowledgements: Arc<Acknowledgements>,
     /// Set while this leader sends no heartbeats and entries, so that the others elect a new one.
     pub has_resigned: Arc<AtomicBool>,
     /// openraft's metrics. They are set when openraft has started, which needs the network.
@@ -74,6 +77,17 @@ impl NetworkFactory {
             true => Err(unreachable("this leader has resigned")),
             false => Ok(self.announced.encode(request)),
         }
+    }
+
+    /// Decodes the answer of a member to a heartbeat or an append, and records it.
+    fn decode(&self, member: u64, sent: Sent, answer: Bytes) -> AppendAnswer {
+        let answer = wire::decode_append_result(answer).map_err(network)?;
+        if let (Ok(_) | Err(StreamAppendError::Conflict(_)), Some(metrics)) = (&answer, self.metrics.get()) {
+            let metrics = metrics.borrow_watched();
+            let voters = metrics.membership_config.membership().get_joint_config();
+            self.acknowledgements.record(metrics.id, member, sent, voters);
+        }
+        Ok(answer)
     }
 
     /// Returns the index of this node's last entry.
@@ -129,6 +143,10 @@ pub(crate) struct Network {
     is_for_heartbeats: bool,
 }
 
+fn sent_now(request: &AppendEntriesRequest<TypeConfig>) -> Sent {
+    Sent { term: request.vote.leader_id.term, at: std::time::Instant::now() }
+}
+
 fn unreachable(error: impl ToString) -> RpcError {
     RPCError::Unreachable(Unreachable::from_string(error))
 }
@@ -147,8 +165,8 @@ impl Network {
 
     async fn heartbeat(&self, request: AppendEntriesRequest<TypeConfig>) -> AppendAnswer {
         let body = wire::encode_heartbeat(&self.node.encode(&request)?, self.node.last_index());
-        let answer =
-            wire::decode_append_result(self.control(Method::Heartbeat, body).await?).map_err(network)?;
+        let sent = sent_now(&request);
+        let answer = self.node.decode(self.target, sent, self.control(Method::Heartbeat, body).await?)?;
         if let Err(StreamAppendError::Conflict(lost)) = &answer {
             let node = self.node.pool.node_id_of(self.target);
             tracing::warn!(
@@ -174,8 +192,8 @@ impl Network {
         Box::pin(stream::unfold(Some(appends), move |appends| async move {
             let mut appends = appends?;
             // The channel closes when there are no more requests.
-            appends.sent.recv().await?;
-            let answer = self.next_answer(&mut appends.answers).await;
+            let sent = appends.sent.recv().await?;
+            let answer = self.next_answer(sent, &mut appends.answers).await;
             let continues = matches!(answer, Ok(Ok(_)));
             Some((answer, continues.then_some(appends)))
         }))
@@ -191,11 +209,11 @@ impl Network {
         }
         let conn = node.pool.get(self.target, Channel::Bulk).await.map_err(unreachable)?;
         let (stream, answers) = conn.open_stream().ok_or_else(|| unreachable("connection closed"))?;
-        let (count_sent, sent) = mpsc::unbounded_channel();
+        let (record_sent, sent) = mpsc::unbounded_channel();
         let sender = tokio::spawn(async move {
             while let Some(request) = input.next().await {
-                let Ok(request) = node.encode(&request) else { return };
-                if count_sent.send(()).is_err() || !stream.send(request).await {
+                let Ok(encoded) = node.encode(&request) else { return };
+                if record_sent.send(sent_now(&request)).is_err() || !stream.send(encoded).await {
                     return;
                 }
             }
@@ -205,13 +223,13 @@ impl Network {
     }
 
     /// Waits for the answer to an append. Large entries may take long, unless the peer is silent.
-    async fn next_answer(&self, answers: &mut StreamReceiver) -> AppendAnswer {
+    async fn next_answer(&self, sent: Sent, answers: &mut StreamReceiver) -> AppendAnswer {
         let NetworkFactory { pool, timeouts, .. } = &self.node;
         let started = Instant::now();
         loop {
             if let Ok(answer) = timeout(timeouts.answer(), answers.recv()).await {
                 let answer = answer.ok_or_else(|| unreachable("connection lost"))?;
-                return match wire::decode_append_result(answer).map_err(network)? {
+                return match self.node.decode(self.target, sent, answer)? {
                     // Only a heartbeat tells the member that its log went back. openraft must not send
                     // the entries again before that.
                     Err(StreamAppendError::Conflict(id))
@@ -233,7 +251,7 @@ impl Network {
 struct Appends {
     answers: StreamReceiver,
     /// One item for each request that has no answer yet.
-    sent: mpsc::UnboundedReceiver<()>,
+    sent: mpsc::UnboundedReceiver<Sent>,
     /// The task that sends the requests.
     sender: JoinHandle<()>,
     /// Keeps the connection open as long as the stream.

@@ -11,6 +11,7 @@ use std::{
 };
 
 use crate::common::{ready_cluster, three_nodes};
+use keystead_chaos::Direction::{Replies, Requests};
 use serde_json::json;
 
 #[tokio::test]
@@ -39,6 +40,64 @@ async fn a_deposed_leader_serves_no_stale_read() {
     cluster.net().heal();
     cluster.wait_writable(old, Duration::from_secs(20)).await.unwrap();
     assert_eq!(cluster.at(old).get("term").await.unwrap().unwrap()["of"], "new");
+}
+
+#[tokio::test]
+async fn late_answers_renew_no_lease() {
+    late_answers_confirm_no_read("lease").await;
+}
+
+#[tokio::test]
+async fn late_answers_confirm_no_quorum_read() {
+    late_answers_confirm_no_read("quorum").await;
+}
+
+/// Holds the answers to an append back until another leader has written, then delivers them.
+async fn late_answers_confirm_no_read(reads: &'static str) {
+    const OLD: usize = 0;
+    let builder = three_nodes().with_net().configure(move |at, config| {
+        config.lines.push(format!("linearizable_reads = \"{reads}\""));
+        if at == OLD {
+            // The first leader waits long for answers.
+            config.storage_lines.push("performance_multiplier = 10".into());
+        }
+    });
+    let cluster = Box::pin(builder.ready()).await.unwrap();
+    assert_eq!(cluster.leader().await.unwrap(), OLD);
+    let (net, others) = (cluster.net(), cluster.others(OLD));
+    cluster.at(OLD).put("term", &json!({ "of": "old" })).await.unwrap();
+
+    for &other in &others {
+        net.block(OLD, other, Replies);
+        net.block(other, OLD, Requests);
+    }
+    let client = cluster.at(OLD).client();
+    let write = tokio::spawn(async move {
+        client.call("POST", "secret/data/held-back", Some(&json!({ "data": {} }))).await.unwrap().status
+    });
+    // The next heartbeat waits for the answer to the last one, so the others elect a leader.
+    cluster.leader_among(&others, Duration::from_secs(20)).await.unwrap();
+    net.isolate(OLD);
+    cluster.at(others[0]).put("term", &json!({ "of": "new" })).await.unwrap();
+
+    let read = |timeout_ms| {
+        let client = cluster.at(OLD).client().with_timeout(Duration::from_millis(timeout_ms));
+        tokio::spawn(async move {
+            if let Ok(answer) = client.call("GET", "secret/data/term", None).await {
+                assert_ne!(answer.data()["data"]["of"], "old", "a stale read");
+            }
+        })
+    };
+    let waiting = read(3_000);
+    read(300).await.unwrap();
+    // The first answer commits the write. The leader then sends an append without entries, which is blocked.
+    net.unblock(OLD, others[0], Replies);
+    assert_eq!(write.await.unwrap(), 200);
+    net.unblock(OLD, others[1], Replies);
+    while !waiting.is_finished() {
+        read(100).await.unwrap();
+    }
+    waiting.await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
