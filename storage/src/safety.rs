@@ -1,8 +1,8 @@
 //! Safety mechanisms that a test can switch off, to prove that the test which covers them fails
 //! without them.
 //!
-//! This needs a build with the feature `test-safeties-off` and the environment variable
-//! `KEYSTEAD_TESTS_SAFETY_OFF`. In any other build the mechanisms are always on, at no cost.
+//! This needs a development build and the environment variable `KEYSTEAD_TESTS_SAFETY_OFF`.
+//! In a release build the mechanisms are always on, at no cost.
 
 /// Safety mechanism that a test can switch off, to prove that another test would notice.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -17,7 +17,7 @@ pub enum Safety {
 
 impl Safety {
     /// Whether a test has switched this mechanism off. Always `false` in a release.
-    #[cfg(feature = "test-safeties-off")]
+    #[cfg(debug_assertions)]
     pub fn is_off(self) -> bool {
         use std::sync::OnceLock;
         static OFF: OnceLock<Option<Safety>> = OnceLock::new();
@@ -32,7 +32,7 @@ impl Safety {
     }
 
     /// Whether a test has switched this mechanism off. Always `false` in a release.
-    #[cfg(not(feature = "test-safeties-off"))]
+    #[cfg(not(debug_assertions))]
     #[inline(always)]
     pub fn is_off(self) -> bool {
         false
