@@ -428,6 +428,7 @@ fn report(nodes: &[DevNode], init: &ClusterKeys, kes: Option<&DevKes>, dir: &Pat
     text += &format!("    export VAULT_TOKEN='{}'\n", init.root_token);
     text.extend(kes.map(|kes| kes.exports(&dir.join("tls/ca.pem"))));
     text += "\nOther clients than keystead, such as vault and curl, take only one of these addresses.\n";
+    text += super::BUILD_NOTICE;
     text += "\nDevelopment mode should NOT be used in production installations! Ctrl-C stops all of it.\n";
     text
 }

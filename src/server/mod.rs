@@ -47,6 +47,12 @@ use crate::{
     telemetry::{self, log_file::LogFile, logging},
 };
 
+/// What a server without optimisation says about itself when it starts.
+const BUILD_NOTICE: &str = match cfg!(debug_assertions) {
+    true => "\n==> This development build is slow. `cargo build --release` makes a fast one.\n",
+    false => "",
+};
+
 /// Arguments of the `server` command.
 ///
 /// The root token of a development server is on the command line, so it is not treated as a secret.

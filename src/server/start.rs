@@ -215,7 +215,7 @@ impl Server {
         rows.sort();
         let width = rows.iter().map(|(name, _)| name.len()).max().unwrap_or(0);
         let rows: String = rows.iter().map(|(name, text)| format!("{name:>width$}: {text}\n")).collect();
-        format!("==> Keystead server configuration:\n\n{rows}")
+        format!("==> Keystead server configuration:\n\n{rows}{}", super::BUILD_NOTICE)
     }
 
     /// Returns the temporary data directory of storage `inmem`. `None` for other storage.
