@@ -216,8 +216,8 @@ impl<'a> Challenge<'a> {
     /// Otherwise a stolen password would be enough to bypass it, here or at another mount.
     fn may_enrol(&self, rule: &Enforcement, method_id: &str) -> bool {
         let has_secret = |id: &String| self.secrets.by_method.contains_key(id);
-        let needs_own_code = |rule: &Enforcement| rule.method_ids.iter().any(has_secret);
-        rule.method_ids.iter().any(|id| id == method_id)
+        let needs_own_code = |rule: &Enforcement| rule.mfa_method_ids.iter().any(has_secret);
+        rule.mfa_method_ids.iter().any(|id| id == method_id)
             && self.config.methods.get(method_id).is_some_and(|method| method.self_enrollment)
             && !needs_own_code(rule)
             && (!self.config.methods.keys().any(has_secret)
@@ -228,7 +228,7 @@ impl<'a> Challenge<'a> {
     fn postpone(mut self, mount: &MountEntry, login: Login, store: &mut Store<'_>) -> HandlerResult {
         let mut constraints = Map::new();
         for (name, rule) in &self.enforcements {
-            let any: Vec<Value> = rule.method_ids.iter().map(|id| self.describe(rule, id)).collect();
+            let any: Vec<Value> = rule.mfa_method_ids.iter().map(|id| self.describe(rule, id)).collect();
             constraints.insert((*name).clone(), json!({ "any": any }));
         }
         let id = uuid::random();
@@ -278,7 +278,7 @@ impl<'a> Challenge<'a> {
         let config = self.config;
         for (name, rule) in self.enforcements.clone() {
             let (mut errors, mut is_satisfied) = (Vec::new(), false);
-            for id in &rule.method_ids {
+            for id in &rule.mfa_method_ids {
                 let Some(method) = config.methods.get(id) else { continue };
                 let by_name = codes.get(&method.name).filter(|_| !method.name.is_empty());
                 let Some(sent) = codes.get(id).or(by_name) else { continue };
@@ -323,7 +323,7 @@ fn explain(rule: &Enforcement, mut errors: Vec<String>) -> String {
     if errors.is_empty() {
         errors.push("MFA credentials not supplied".to_owned());
     }
-    errors.push(format!("login MFA validation failed for methodID: [{}]", rule.method_ids.join(" ")));
+    errors.push(format!("login MFA validation failed for methodID: [{}]", rule.mfa_method_ids.join(" ")));
     format!("{} errors occurred:\n\t* {}\n\n", errors.len(), errors.join("\n\t* "))
 }
 

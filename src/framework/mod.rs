@@ -1,7 +1,7 @@
 //! What secrets engines and auth methods are built from.
 //!
-//! Reading order: [`Engine`], [`mod@route`], [`MountView`], [`AuthMethod`]. `CONTRIBUTING.md` has
-//! an example.
+//! Reading order: [`Engine`], [`mod@route`], [`MountView`], [`NamedRecord`], [`AuthMethod`].
+//! `CONTRIBUTING.md` has examples.
 
 mod action;
 mod auth_method;
@@ -12,6 +12,7 @@ mod http_client;
 pub mod lockout;
 mod login_log;
 pub mod mfa;
+mod named_record;
 pub mod openapi;
 pub mod route;
 mod token_params;
@@ -24,6 +25,7 @@ pub use self::{
     engine::{Description, Engine, EngineRequest, list_response, to_json_bytes},
     http_client::{HttpClient, HttpError},
     login_log::LoginLog,
+    named_record::NamedRecord,
     route::{Access, Also, route},
     token_params::{TokenFields, TokenParams, check_cidrs},
     view::MountView,

@@ -11,7 +11,7 @@ use bincode::{Decode, Encode};
 use super::{Entity, Identity, Store, TotpSecret, TotpSettings};
 use crate::{
     barrier::MountId,
-    logical::{ApiError, record::record},
+    logical::{ApiError, record::record, settings::settings, uuid},
     state::{Cacheable, ListEntry, MountEntry},
 };
 
@@ -56,35 +56,39 @@ pub struct MfaMethod {
     pub self_enrollment: bool,
 }
 
-/// A rule that says which logins need a code. A login matches if one of the four lists names it.
-#[derive(Clone, Default, Encode, Decode)]
-pub struct Enforcement {
-    /// A UUID.
-    pub id: String,
-    /// The methods. A code of any one of them is enough.
-    pub method_ids: Vec<String>,
-    /// Accessors of auth mounts.
-    pub accessors: Vec<String>,
-    /// Types of auth methods.
-    pub types: Vec<String>,
-    /// Groups, with their direct and inherited members.
-    pub group_ids: Vec<String>,
-    /// Entities, also after they were merged into others.
-    pub entity_ids: Vec<String>,
+settings! {
+    /// A rule that says which logins need a code. A login matches if one of the last four lists names it.
+    #[derive(Clone)]
+    pub struct Enforcement from EnforcementFields {
+        stored id: String = uuid::random(),
+        /// Ids of MFA methods. A login needs a code of one of them.
+        mfa_method_ids: Vec<String>,
+        /// Accessors of the auth mounts whose logins need a code.
+        auth_method_accessors: Vec<String>,
+        /// Types of the auth methods whose logins need a code.
+        auth_method_types: Vec<String>,
+        /// Ids of the groups whose members need a code.
+        identity_group_ids: Vec<String>,
+        /// Ids of the entities that need a code.
+        identity_entity_ids: Vec<String>,
+    }
 }
 
 impl Enforcement {
     /// Whether a login of this identity at this mount needs a code.
     pub fn applies(&self, mount: &MountEntry, identity: &Identity) -> bool {
         let entity = &identity.entity;
-        self.accessors.contains(&mount.accessor)
-            || self.types.contains(&mount.type_name)
-            || self.entity_ids.iter().any(|id| *id == entity.id || entity.merged_entity_ids.contains(id))
+        self.auth_method_accessors.contains(&mount.accessor)
+            || self.auth_method_types.contains(&mount.type_name)
+            || self
+                .identity_entity_ids
+                .iter()
+                .any(|id| *id == entity.id || entity.merged_entity_ids.contains(id))
             || self.has_group_of(identity)
     }
 
     fn has_group_of(&self, identity: &Identity) -> bool {
-        identity.groups.iter().any(|group| self.group_ids.contains(&group.id))
+        identity.groups.iter().any(|group| self.identity_group_ids.contains(&group.id))
     }
 }
 

@@ -32,7 +32,7 @@ pub use self::{
     entities::{Alias, Entity},
     groups::{Group, GroupAlias},
     logins::MAX_ALIAS_BYTES,
-    mfa::{Enforcement, MfaConfig, MfaMethod, MfaSecrets},
+    mfa::{Enforcement, EnforcementFields, MfaConfig, MfaMethod, MfaSecrets},
     store::{Kind, Store, fold_alias},
     templates::TemplateValue,
     totp::{TotpSecret, TotpSettings},

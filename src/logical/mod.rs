@@ -16,6 +16,7 @@ mod path;
 pub mod record;
 mod request;
 mod response;
+pub mod settings;
 pub mod time;
 mod timestamp;
 pub mod uuid;

@@ -140,7 +140,7 @@ impl CreateRequest {
         request.period_s = lower(period_s, role.map_or(0, |role| role.period_s));
         request.explicit_max_ttl_s =
             lower(explicit_max_ttl_s, role.map_or(0, |role| role.explicit_max_ttl_s));
-        request.num_uses = lower(num_uses, role.map_or(0, |role| role.num_uses));
+        request.num_uses = lower(num_uses, role.map_or(0, |role| role.token_num_uses));
         request.ttl_s = ttl_s;
         request.renewable = self.renewable.unwrap_or(true) && role.is_none_or(|role| !role.not_renewable);
         request.bound_cidrs = match role {
@@ -197,7 +197,7 @@ impl CreateRequest {
     fn policies(&self, creator: &Creator<'_>) -> Result<(Vec<String>, bool), ApiError> {
         let (mut policies, without) = self.permitted_policies(creator)?;
         // This also removes `default` from the list in the request and from the parent's policies.
-        if self.no_default_policy || creator.role.is_some_and(|(_, role)| role.no_default_policy) {
+        if self.no_default_policy || creator.role.is_some_and(|(_, role)| role.token_no_default_policy) {
             policies.retain(|name| name != "default");
         }
         Ok((policies, without))
@@ -210,7 +210,7 @@ impl CreateRequest {
                 || !(role.disallowed_policies.is_empty() && role.disallowed_policies_glob.is_empty())
         };
         if let Some((_, role)) = creator.role.filter(|(_, role)| bounded(role)) {
-            let without = self.no_default_policy || role.no_default_policy || role.disallows("default");
+            let without = self.no_default_policy || role.token_no_default_policy || role.disallows("default");
             let asked = match (self.policies.is_empty(), role.restricts_policies()) {
                 (false, _) => self.policies.clone(),
                 (true, true) => role.allowed_policies.clone(),
@@ -223,7 +223,7 @@ impl CreateRequest {
         let asked = if self.policies.is_empty() { own.clone() } else { self.policies.clone() };
         // `default` is inherited. It is added to other policies if the parent has it or has `sudo`.
         let with_default = !self.no_default_policy
-            && creator.role.is_none_or(|(_, role)| !role.no_default_policy)
+            && creator.role.is_none_or(|(_, role)| !role.token_no_default_policy)
             && (own.iter().any(|name| name == "default")
                 || !self.policies.is_empty() && (creator.sudo || creator.parent.is_root()));
         let policies = normalize_policies(&asked, with_default);

@@ -14,7 +14,7 @@ use serde::Deserialize;
 use self::{role::Role, secret_id::SecretId};
 use crate::{
     framework::{
-        Access, AuthMethod, Description, Engine, EngineRequest, Login, LoginLog, MountView,
+        Access, AuthMethod, Description, Engine, EngineRequest, Login, LoginLog, MountView, NamedRecord,
         lockout::FailedLogins, login_response, reads, route, writes,
     },
     logical::{
@@ -41,44 +41,44 @@ static DESCRIPTION: LazyLock<Description> = LazyLock::new(|| Description {
     help: "Machines log in with the ID of a role and a secret ID.",
     routes: vec![
         route("login", &[Update], Access::Login, writes(login)),
-        route("role", &[List], Access::Token, reads(role::list)),
-        route("role/{role_name}", &[Read], Access::Token, reads(role::read)),
-        route("role/{role_name}", &[Update], Access::Token, writes(role::write)).exists(role::exists),
+        route("role", &[List], Access::Token, reads(Role::list)),
+        route("role/{role_name}", &[Read], Access::Token, reads(Role::read)),
+        route("role/{role_name}", &[Update], Access::Token, writes(role::write)).exists(Role::exists),
         route("role/{role_name}", &[Delete], Access::Token, writes(role::delete)),
         route("role/{role_name}/role-id", &[Read], Access::Token, reads(role::read_role_id)),
         route("role/{role_name}/role-id", &[Update], Access::Token, writes(role::write_role_id))
-            .exists(role::exists),
+            .exists(Role::exists),
         route("role/{role_name}/secret-id", &[List], Access::Token, reads(secret_id::list_accessors)),
         route("role/{role_name}/secret-id", &[Update], Access::Token, writes(secret_id::generate))
-            .exists(role::exists),
+            .exists(Role::exists),
         route("role/{role_name}/custom-secret-id", &[Update], Access::Token, writes(secret_id::store_custom))
-            .exists(role::exists),
+            .exists(Role::exists),
         route("role/{role_name}/secret-id/lookup", &[Update], Access::Token, reads(secret_id::lookup))
-            .exists(role::exists),
+            .exists(Role::exists),
         route(
             "role/{role_name}/secret-id/destroy",
             &[Update, Delete],
             Access::Token,
             writes(secret_id::destroy),
         )
-        .exists(role::exists),
+        .exists(Role::exists),
         route(
             "role/{role_name}/secret-id-accessor/lookup",
             &[Update],
             Access::Token,
             reads(secret_id::lookup_accessor),
         )
-        .exists(role::exists),
+        .exists(Role::exists),
         route(
             "role/{role_name}/secret-id-accessor/destroy",
             &[Update, Delete],
             Access::Token,
             writes(secret_id::destroy_accessor),
         )
-        .exists(role::exists),
+        .exists(Role::exists),
         route("role/{role_name}/{field}", &[Read], Access::Token, reads(role::read_field)),
         route("role/{role_name}/{field}", &[Update], Access::Token, writes(role::write_field))
-            .exists(role::exists),
+            .exists(Role::exists),
         route("role/{role_name}/{field}", &[Delete], Access::Token, writes(role::reset_field)),
         route("tidy/secret-id", &[Update], Access::Token, writes(tidy)),
     ],

@@ -7,31 +7,16 @@ use serde_json::{Map, Value};
 
 use crate::{
     auth::userpass::canonical_username,
-    framework::{EngineRequest, MountView, TokenFields, TokenParams, check_cidrs, list_response, lockout},
+    framework::{EngineRequest, MountView, NamedRecord, TokenFields, TokenParams, check_cidrs, lockout},
     logical::{
         ApiError, HandlerResult, ResponseBody,
         fields::{self, AnyFields, NoFields, Ttl},
         json, new_request_id,
         record::record,
+        settings::settings,
         uuid,
     },
 };
-
-#[derive(Deserialize, JsonSchema)]
-pub(super) struct RoleFields {
-    /// If true, a login needs a secret ID. That is the default.
-    bind_secret_id: Option<bool>,
-    /// Addresses and CIDR ranges from which clients can log in.
-    secret_id_bound_cidrs: Option<Vec<String>>,
-    /// Former name of secret_id_bound_cidrs.
-    bound_cidr_list: Option<Vec<String>>,
-    /// Number of logins with one secret ID. 0 is no limit.
-    secret_id_num_uses: Option<i64>,
-    /// Lifetime of a secret ID. 0 is no limit.
-    secret_id_ttl: Option<Ttl>,
-    /// Stored and shown, without an effect.
-    local_secret_ids: Option<bool>,
-}
 
 #[derive(Default, Deserialize, JsonSchema)]
 #[serde(default)]
@@ -59,29 +44,32 @@ const FIELD_PATHS: [(&str, &str); 12] = [
 /// Maximum number of characters of a role ID in the name of its count of failed logins.
 const MAX_LOCKOUT_NAME_CHARS: usize = 256;
 
-/// An AppRole role: which secret IDs can log in, and the settings of the tokens.
-#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
-pub struct Role {
-    /// Name in lower case.
-    pub name: String,
-    /// Random id of the role, below which its secret IDs are stored.
-    ///
-    /// A role that is deleted and created again gets a new one.
-    pub uid: [u8; 16],
-    /// The role ID that clients log in with: the public half of the credentials.
-    pub role_id: String,
-    /// Whether a login needs a secret ID.
-    pub bind_secret_id: bool,
-    /// Addresses and ranges from which clients can log in. Empty for all.
-    pub secret_id_bound_cidrs: Vec<String>,
-    /// Number of logins with a new secret ID, 0 for no limit.
-    pub secret_id_num_uses: u64,
-    /// Lifetime of a new secret ID in seconds, 0 for no limit.
-    pub secret_id_ttl_s: u64,
-    /// The option `local_secret_ids` of Vault, which has no effect.
-    pub local_secret_ids: bool,
-    /// The `token_*` fields.
-    pub token: TokenParams,
+settings! {
+    /// An AppRole role: which secret IDs can log in, and the settings of the tokens.
+    pub struct Role from RoleFields {
+        /// Name in lower case.
+        stored name: String,
+        /// Random id of the role, below which its secret IDs are stored.
+        ///
+        /// A role that is deleted and created again gets a new one.
+        stored uid: [u8; 16] = new_request_id().0,
+        /// The role ID that clients log in with: the public half of the credentials.
+        stored role_id: String = uuid::random(),
+        /// If true, a login needs a secret ID. That is the default.
+        bind_secret_id: bool = true,
+        /// Addresses and CIDR ranges from which clients can log in.
+        null_until_sent secret_id_bound_cidrs: Vec<String>,
+        /// Former name of secret_id_bound_cidrs.
+        sent bound_cidr_list: Vec<String>,
+        /// Number of logins with one secret ID. 0 is no limit.
+        sent secret_id_num_uses: i64 => |role| Some(role.secret_id_num_uses),
+        stored secret_id_num_uses: u64,
+        /// Lifetime of a secret ID. 0 is no limit.
+        secret_id_ttl: Ttl,
+        /// Stored and shown, without an effect.
+        local_secret_ids: bool,
+        stored token: TokenParams,
+    }
 }
 record!(Role);
 
@@ -95,25 +83,20 @@ record!(RoleName);
 struct Deleted;
 record!(Deleted);
 
+impl NamedRecord for Role {
+    const FOLDER: &'static [&'static str] = &["role"];
+
+    fn show(&self, _: &mut MountView) -> Result<Map<String, Value>, ApiError> {
+        let mut data = self.to_json();
+        self.token.add_to(&mut data);
+        Ok(data)
+    }
+}
+
 impl Role {
     /// Creates a role with default settings and a random role ID.
     pub fn new(name: &str) -> Self {
-        Self {
-            name: name.to_owned(),
-            uid: new_request_id().0,
-            role_id: uuid::random(),
-            bind_secret_id: true,
-            secret_id_bound_cidrs: Vec::new(),
-            secret_id_num_uses: 0,
-            secret_id_ttl_s: 0,
-            local_secret_ids: false,
-            token: TokenParams::default(),
-        }
-    }
-
-    /// Reads a role from storage. `name` is in lower case.
-    pub fn load(name: &str, view: &mut MountView) -> Result<Option<Self>, ApiError> {
-        view.get(&["role", name])
+        Self { name: name.to_owned(), ..Self::default() }
     }
 
     fn store(&self, view: &mut MountView) -> Result<(), ApiError> {
@@ -123,7 +106,7 @@ impl Role {
         if !constrained {
             return Err(ApiError::invalid("at least one constraint should be enabled on the role"));
         }
-        view.put(&["role", &self.name], self)
+        self.save(&self.name, view)
     }
 
     /// Name of the storage folders that hold the role's secret IDs and their accessors.
@@ -138,39 +121,17 @@ impl Role {
         canonical_username(&start).unwrap_or(start)
     }
 
-    fn change(&mut self, (fields, token): (RoleFields, TokenFields)) -> Result<(), ApiError> {
+    fn change(&mut self, (mut fields, token): (RoleFields, TokenFields)) -> Result<(), ApiError> {
         self.token.change(token)?;
-        self.bind_secret_id = fields.bind_secret_id.unwrap_or(self.bind_secret_id);
-        for (name, ranges) in [
-            ("bound_cidr_list", fields.bound_cidr_list),
-            ("secret_id_bound_cidrs", fields.secret_id_bound_cidrs),
-        ] {
-            if let Some(ranges) = ranges {
-                check_cidrs(name, &ranges)?;
-                self.secret_id_bound_cidrs = ranges;
-                self.token.mark_used("secret_id_bound_cidrs");
-            }
-        }
+        check_cidrs("bound_cidr_list", fields.bound_cidr_list.as_deref().unwrap_or_default())?;
+        check_cidrs("secret_id_bound_cidrs", fields.secret_id_bound_cidrs.as_deref().unwrap_or_default())?;
+        fields.secret_id_bound_cidrs = fields.secret_id_bound_cidrs.or(fields.bound_cidr_list.take());
         if let Some(uses) = fields.secret_id_num_uses {
             self.secret_id_num_uses = u64::try_from(uses)
                 .map_err(|_| ApiError::invalid("secret_id_num_uses cannot be negative"))?;
         }
-        self.secret_id_ttl_s = fields.secret_id_ttl.map_or(self.secret_id_ttl_s, |ttl| ttl.0);
-        self.local_secret_ids = fields.local_secret_ids.unwrap_or(self.local_secret_ids);
+        self.merge(&mut fields);
         Ok(())
-    }
-
-    fn to_json(&self) -> Map<String, Value> {
-        let ranges = self.token.list_json("secret_id_bound_cidrs", &self.secret_id_bound_cidrs);
-        let mut data = json::object([
-            ("bind_secret_id", self.bind_secret_id.into()),
-            ("local_secret_ids", self.local_secret_ids.into()),
-            ("secret_id_bound_cidrs", ranges),
-            ("secret_id_num_uses", self.secret_id_num_uses.into()),
-            ("secret_id_ttl", self.secret_id_ttl_s.into()),
-        ]);
-        self.token.add_to(&mut data);
-        data
     }
 
     /// Finds the role with this role ID.
@@ -209,19 +170,9 @@ fn missing_role(name: &str) -> ApiError {
     ApiError::NotFoundBecause(format!("role \"{name}\" does not exist"))
 }
 
-/// Returns the role that the request path names, if it exists.
-fn find(request: &EngineRequest<'_>, view: &mut MountView) -> Result<Option<Role>, ApiError> {
-    Role::load(request.param("role_name"), view)
-}
-
-/// Whether the role that the request path names exists.
-pub(super) fn exists(request: &EngineRequest<'_>, view: &mut MountView) -> Result<bool, ApiError> {
-    Ok(find(request, view)?.is_some())
-}
-
 /// Returns the role that the request path names, or a 404 error.
 pub(super) fn role_in_path(request: &EngineRequest<'_>, view: &mut MountView) -> Result<Role, ApiError> {
-    find(request, view)?.ok_or_else(|| missing_role(request.param("role_name")))
+    Role::find(request, view)?.ok_or_else(|| missing_role(request.param("role_name")))
 }
 
 /// Name of the index record that leads from a role ID to its role.
@@ -231,23 +182,13 @@ fn index_name(role_id: &str, request: &EngineRequest<'_>) -> Result<String, ApiE
         .ok_or_else(|| ApiError::invalid("role_id must be printable text of a reasonable length"))
 }
 
-/// Lists the names of the roles.
-pub(super) fn list(request: &EngineRequest<'_>, _: NoFields, view: &mut MountView) -> HandlerResult {
-    list_response(view.list_page(&["role"], &request.original.page()?)?)
-}
-
-/// Returns the settings of a role.
-pub(super) fn read(request: &EngineRequest<'_>, _: NoFields, view: &mut MountView) -> HandlerResult {
-    find(request, view)?.map(|role| ResponseBody::data(role.to_json())).ok_or(ApiError::NotFound)
-}
-
 /// Creates or changes a role.
 pub(super) fn write(
     request: &EngineRequest<'_>,
     (settings, RoleIdField { role_id }): ((RoleFields, TokenFields), RoleIdField),
     view: &mut MountView,
 ) -> HandlerResult {
-    let found = find(request, view)?;
+    let found = Role::find(request, view)?;
     let is_new = found.is_none();
     let mut role = found.unwrap_or_else(|| Role::new(request.param("role_name")));
     role.change(settings)?;
@@ -269,7 +210,7 @@ pub(super) fn write(
 
 /// Deletes a role, its role ID and its secret IDs.
 pub(super) fn delete(request: &EngineRequest<'_>, _: NoFields, view: &mut MountView) -> HandlerResult {
-    let Some(role) = find(request, view)? else { return Ok(ResponseBody::NoContent) };
+    let Some(role) = Role::find(request, view)? else { return Ok(ResponseBody::NoContent) };
     view.delete(&["role", &role.name])?;
     view.delete(&["role-id", &index_name(&role.role_id, request)?])?;
     lockout::unlock(&role.lockout_name(), view)?;
@@ -280,7 +221,7 @@ pub(super) fn delete(request: &EngineRequest<'_>, _: NoFields, view: &mut MountV
 
 /// Returns the role ID of a role.
 pub(super) fn read_role_id(request: &EngineRequest<'_>, _: NoFields, view: &mut MountView) -> HandlerResult {
-    let role = find(request, view)?.ok_or(ApiError::NotFound)?;
+    let role = Role::find(request, view)?.ok_or(ApiError::NotFound)?;
     Ok(ResponseBody::data(json::object([("role_id", role.role_id.into())])))
 }
 
@@ -313,8 +254,8 @@ fn field(request: &EngineRequest<'_>) -> Result<(&'static str, &'static str), Ap
 /// Handles `role/<name>/<field>`: returns one setting of a role.
 pub(super) fn read_field(request: &EngineRequest<'_>, _: NoFields, view: &mut MountView) -> HandlerResult {
     let (field, json_name) = field(request)?;
-    let role = find(request, view)?.ok_or(ApiError::NotFound)?;
-    let value = role.to_json().remove(json_name).unwrap_or_default();
+    let role = Role::find(request, view)?.ok_or(ApiError::NotFound)?;
+    let value = role.show(view)?.remove(json_name).unwrap_or_default();
     let path_name = request.param("field").replace('-', "_");
     Ok(ResponseBody::data(Map::from_iter([(path_name, value.clone()), (field.to_owned(), value)])))
 }
@@ -342,7 +283,7 @@ pub(super) fn write_field(request: &EngineRequest<'_>, _: AnyFields, view: &mut 
 pub(super) fn reset_field(request: &EngineRequest<'_>, _: NoFields, view: &mut MountView) -> HandlerResult {
     let (field, json_name) = field(request)?;
     let mut role = role_in_path(request, view)?;
-    let default = Role::new("").to_json().remove(json_name).filter(|value| !value.is_null());
+    let default = Role::new("").show(view)?.remove(json_name).filter(|value| !value.is_null());
     let default = default.unwrap_or_else(|| Value::Array(Vec::new()));
     role.change(fields::parse(&json::object([(field, default)]))?)?;
     role.store(view)?;

@@ -274,8 +274,8 @@ fn uses(fields: &NewFields, role: &Role) -> Result<u64, ApiError> {
 }
 
 fn ttl(fields: &NewFields, role: &Role) -> Result<u64, ApiError> {
-    let Some(Ttl(sent)) = fields.ttl else { return Ok(role.secret_id_ttl_s) };
-    let bound = role.secret_id_ttl_s;
+    let Some(Ttl(sent)) = fields.ttl else { return Ok(role.secret_id_ttl.0) };
+    let bound = role.secret_id_ttl.0;
     if bound > 0 && (sent == 0 || sent > bound) {
         return Err(ApiError::invalid("ttl cannot be longer than the role's secret_id_ttl"));
     }

@@ -27,7 +27,7 @@ use x509_parser::prelude::{CertificateRevocationList, FromDer, X509Certificate};
 use self::role::{Role, common_name, extension_texts};
 use crate::{
     framework::{
-        Access, AuthMethod, Description, Engine, EngineRequest, Login, LoginLog, MountView, list_response,
+        Access, AuthMethod, Description, Engine, EngineRequest, Login, LoginLog, MountView, NamedRecord,
         login_response, reads, route, writes,
     },
     logical::{
@@ -38,6 +38,7 @@ use crate::{
         fields::NoFields,
         json,
         record::record,
+        settings::settings,
     },
     state::Cacheable,
     token::TokenRecord,
@@ -53,12 +54,12 @@ static DESCRIPTION: LazyLock<Description> = LazyLock::new(|| Description {
     help: "Clients log in with a TLS client certificate.",
     routes: vec![
         route("login", &[Update], Access::Login, writes(login)),
-        route("certs", &[List], Access::Token, reads(role::list)),
-        route("certs/{name}", &[Read], Access::Token, reads(role::read)),
-        route("certs/{name}", &[Update], Access::Token, writes(role::write)).exists(role::exists),
+        route("certs", &[List], Access::Token, reads(Role::list)),
+        route("certs/{name}", &[Read], Access::Token, reads(Role::read)),
+        route("certs/{name}", &[Update], Access::Token, writes(role::write)).exists(Role::exists),
         route("certs/{name}", &[Delete], Access::Token, writes(role::delete)),
-        route("crls", &[List], Access::Token, reads(list_crls)),
-        route("crls/{name}", &[Read], Access::Token, reads(read_crl)),
+        route("crls", &[List], Access::Token, reads(Crl::list)),
+        route("crls/{name}", &[Read], Access::Token, reads(Crl::read)),
         route("crls/{name}", &[Update], Access::Token, writes(write_crl)),
         route("crls/{name}", &[Delete], Access::Token, writes(delete_crl)),
         route("config", &[Read], Access::Token, reads(read_config)),
@@ -80,21 +81,6 @@ struct CrlFields {
     crl: String,
     /// Not supported: the server does not fetch revocation lists.
     url: String,
-}
-
-#[derive(Default, Deserialize, JsonSchema)]
-#[serde(default)]
-struct ConfigFields {
-    /// If true, a token can be renewed without the certificate of its login.
-    disable_binding: Option<bool>,
-    /// Not supported. It must be false.
-    enable_identity_alias_metadata: bool,
-    /// Not supported. It must be false.
-    enable_metadata_on_failures: bool,
-    /// Has no effect without OCSP.
-    ocsp_cache_size: Option<i64>,
-    /// Has no effect.
-    role_cache_size: Option<i64>,
 }
 
 impl Engine for Cert {
@@ -153,11 +139,20 @@ impl AuthMethod for Cert {
     }
 }
 
-/// Settings of a mount.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
-struct Config {
-    /// Whether a token can be renewed with another certificate than that of the login.
-    disable_binding: bool,
+settings! {
+    /// Settings of a mount.
+    pub struct Config from ConfigFields {
+        /// If true, a token can be renewed without the certificate of its login.
+        disable_binding: bool,
+        /// Not supported. It must be false.
+        sent enable_identity_alias_metadata: bool => |_| Some(false),
+        /// Not supported. It must be false.
+        sent enable_metadata_on_failures: bool => |_| Some(false),
+        /// Has no effect without OCSP.
+        sent ocsp_cache_size: i64 => |_| Some(0),
+        /// Has no effect.
+        sent role_cache_size: i64 => |_| Some(0),
+    }
 }
 record!(Config);
 
@@ -168,37 +163,26 @@ impl Config {
 }
 
 fn read_config(_request: &EngineRequest<'_>, _: NoFields, view: &mut MountView) -> HandlerResult {
-    let config = Config::load(view)?;
-    let mut data = json::object([
-        ("disable_binding", config.disable_binding.into()),
-        ("enable_identity_alias_metadata", false.into()),
-        ("enable_metadata_on_failures", false.into()),
-        ("ocsp_cache_size", 0.into()),
-        ("role_cache_size", 0.into()),
-    ]);
+    let mut data = Config::load(view)?.to_json();
     data.extend(no_effect::load("config", view)?);
     Ok(ResponseBody::data(data))
 }
 
-fn write_config(_request: &EngineRequest<'_>, fields: ConfigFields, view: &mut MountView) -> HandlerResult {
+fn write_config(_: &EngineRequest<'_>, mut fields: ConfigFields, view: &mut MountView) -> HandlerResult {
     let mut config = Config::load(view)?;
     for (name, is_set) in [
         ("enable_identity_alias_metadata", fields.enable_identity_alias_metadata),
         ("enable_metadata_on_failures", fields.enable_metadata_on_failures),
     ] {
-        if is_set {
+        if is_set == Some(true) {
             return Err(ApiError::invalid(format!("{name} is not supported")));
         }
     }
-    config.disable_binding = fields.disable_binding.unwrap_or(config.disable_binding);
+    config.merge(&mut fields);
     let sizes = serde_json::json!({ "ocsp_cache_size": fields.ocsp_cache_size, "role_cache_size": fields.role_cache_size });
     no_effect::change("config", sizes, view)?;
     view.put(&["config"], &config)?;
     Ok(ResponseBody::NoContent)
-}
-
-fn list_crls(request: &EngineRequest<'_>, _: NoFields, view: &mut MountView) -> HandlerResult {
-    list_response(view.list_page(&["crl"], &request.original.page()?)?)
 }
 
 /// A stored certificate revocation list in DER.
@@ -224,16 +208,18 @@ impl Cacheable for Revoked {
     }
 }
 
-fn read_crl(request: &EngineRequest<'_>, _: NoFields, view: &mut MountView) -> HandlerResult {
-    let Crl(der) = view.get(&["crl", request.param("name")])?.ok_or(ApiError::NotFound)?;
-    let mut serials = Map::new();
-    if let Ok((_, crl)) = CertificateRevocationList::from_der(&der) {
-        for entry in crl.iter_revoked_certificates() {
-            serials.insert(entry.user_certificate.to_string(), Value::Object(Map::new()));
+impl NamedRecord for Crl {
+    const FOLDER: &'static [&'static str] = &["crl"];
+
+    fn show(&self, _: &mut MountView) -> Result<Map<String, Value>, ApiError> {
+        let mut serials = Map::new();
+        if let Ok((_, crl)) = CertificateRevocationList::from_der(&self.0) {
+            for entry in crl.iter_revoked_certificates() {
+                serials.insert(entry.user_certificate.to_string(), Value::Object(Map::new()));
+            }
         }
+        Ok(json::object([("cdp", Value::Null), ("serials", serials.into())]))
     }
-    let data = [("cdp".to_owned(), Value::Null), ("serials".to_owned(), serials.into())];
-    Ok(ResponseBody::data(Map::from_iter(data)))
 }
 
 fn write_crl(request: &EngineRequest<'_>, fields: CrlFields, view: &mut MountView) -> HandlerResult {
@@ -248,13 +234,13 @@ fn write_crl(request: &EngineRequest<'_>, fields: CrlFields, view: &mut MountVie
     let malformed = || ApiError::invalid("parsed CRL is nil: a CRL in PEM is expected");
     let der = CertificateRevocationListDer::from_pem_slice(fields.crl.as_bytes()).map_err(|_| malformed())?;
     CertificateRevocationList::from_der(der.as_ref()).map_err(|_| malformed())?;
-    view.put(&["crl", request.param("name")], &Crl(der.as_ref().to_vec()))?;
+    Crl(der.as_ref().to_vec()).save(request.param("name"), view)?;
     Ok(ResponseBody::NoContent)
 }
 
 fn delete_crl(request: &EngineRequest<'_>, _: NoFields, view: &mut MountView) -> HandlerResult {
     let name = request.param("name");
-    if view.get::<Crl>(&["crl", name])?.is_some() {
+    if Crl::load(name, view)?.is_some() {
         view.delete(&["crl", name])?;
     }
     Ok(ResponseBody::NoContent)
@@ -283,7 +269,7 @@ fn matching_role(name: &str, sent: &[CertificateDer<'_>], view: &mut MountView) 
         return Err(refused);
     };
     let mut crls = Vec::new();
-    for name in view.list(&["crl"])? {
+    for name in view.list(Crl::FOLDER)? {
         crls.extend(view.cached::<Revoked>(&["crl", &name.name])?);
     }
     let is_revoked = |certificate: &X509Certificate<'_>| {
@@ -291,7 +277,7 @@ fn matching_role(name: &str, sent: &[CertificateDer<'_>], view: &mut MountView) 
         crls.iter().any(|crl| crl.issuer == issuer && crl.serials.contains(serial))
     };
     let names = match name {
-        "" => view.list(&["cert"])?.into_iter().map(|name| name.name).collect(),
+        "" => view.list(Role::FOLDER)?.into_iter().map(|name| name.name).collect(),
         name => vec![name.to_lowercase()],
     };
     for name in names {

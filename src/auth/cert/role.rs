@@ -4,8 +4,8 @@ use bincode::{Decode, Encode};
 use keystead_tls::{ChainError, verify_client_chain};
 use rustls::pki_types::{CertificateDer, pem::PemObject};
 use schemars::JsonSchema;
-use serde::Deserialize;
-use serde_json::{Map, Value};
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value, json};
 use x509_parser::{
     extensions::{GeneralName, ParsedExtension},
     prelude::{ASN1Time, FromDer, X509Certificate},
@@ -13,12 +13,14 @@ use x509_parser::{
 
 use super::no_effect;
 use crate::{
-    framework::{EngineRequest, MountView, TokenFields, TokenParams, list_response},
+    framework::{EngineRequest, MountView, NamedRecord, TokenFields, TokenParams},
     logical::{
         ApiError, HandlerResult, ResponseBody,
         fields::{NoFields, Ttl},
-        glob_matches, json,
+        glob_matches,
+        json::into_object,
         record::record,
+        settings::settings,
     },
 };
 
@@ -29,37 +31,7 @@ const MAX_CERTIFICATES: usize = 32;
 const ORGANIZATIONS: &str = "allowed_organizations";
 const OCSP_SERVERS: &str = "ocsp_servers_override";
 
-#[derive(Deserialize, JsonSchema)]
-pub(super) struct RoleFields {
-    /// The trusted CA certificates or client certificates, in PEM.
-    certificate: Option<String>,
-    /// Display name of the tokens. The default is the name of the role.
-    display_name: Option<String>,
-    /// Patterns of which one must match the common name, a DNS name or an email address.
-    allowed_names: Option<Vec<String>>,
-    /// Patterns of which one must match the common name (CN).
-    allowed_common_names: Option<Vec<String>>,
-    /// Patterns of which one must match a DNS name.
-    allowed_dns_sans: Option<Vec<String>>,
-    /// Patterns of which one must match an email address.
-    allowed_email_sans: Option<Vec<String>>,
-    /// Patterns of which one must match a URI.
-    allowed_uri_sans: Option<Vec<String>>,
-    /// Patterns of which one must match an organization (O).
-    allowed_organizations: Option<Vec<String>>,
-    /// Patterns of which one must match an organizational unit (OU).
-    allowed_organizational_units: Option<Vec<String>>,
-    /// Extensions that the certificate must have, as oid:pattern.
-    required_extensions: Option<Vec<String>>,
-    /// OIDs of certificate extensions. The token gets their values as metadata.
-    allowed_metadata_extensions: Option<Vec<String>>,
-    /// Oldest name of token_ttl.
-    lease: Option<Ttl>,
-    /// Not supported. It must be false.
-    ocsp_enabled: Option<bool>,
-}
-
-#[derive(Deserialize, JsonSchema)]
+#[derive(Serialize, Deserialize, JsonSchema)]
 pub(super) struct OcspFields {
     /// Has no effect without OCSP.
     ocsp_ca_certificates: Option<String>,
@@ -75,35 +47,43 @@ pub(super) struct OcspFields {
     ocsp_this_update_max_age: Option<Ttl>,
 }
 
-/// A role of the auth method cert: which client certificates can log in.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
-pub struct Role {
-    /// Name in lower case.
-    pub name: String,
-    /// Trusted CA and client certificates in PEM, as they were written to the role.
-    pub pem: String,
-    /// The same certificates in DER.
-    pub certificates: Vec<Vec<u8>>,
-    /// Patterns for the common name, DNS and email names. One must match. Empty for any name.
-    pub allowed_names: Vec<String>,
-    /// Patterns for the common name (CN) of the subject. Empty for any.
-    pub allowed_common_names: Vec<String>,
-    /// Patterns for the DNS names in the subject alternative names. Empty for any.
-    pub allowed_dns_sans: Vec<String>,
-    /// Patterns for the email addresses in the subject alternative names. Empty for any.
-    pub allowed_email_sans: Vec<String>,
-    /// Patterns for the URIs in the subject alternative names. Empty for any.
-    pub allowed_uri_sans: Vec<String>,
-    /// Patterns for the organizational units (OU) of the subject. Empty for any.
-    pub allowed_organizational_units: Vec<String>,
-    /// Extensions that the certificate must have, as `oid:pattern`.
-    pub required_extensions: Vec<String>,
-    /// OIDs of certificate extensions. The token gets their values as metadata.
-    pub allowed_metadata_extensions: Vec<String>,
-    /// Display name of the tokens, which appears in audit entries.
-    pub display_name: String,
-    /// The `token_*` fields.
-    pub token: TokenParams,
+settings! {
+    /// A role of the auth method cert: which client certificates can log in.
+    pub struct Role from RoleFields {
+        /// Name in lower case.
+        stored name: String,
+        /// The trusted CA certificates or client certificates, in PEM.
+        sent certificate: String => |role| Some(&role.pem),
+        stored pem: String,
+        /// The same certificates in DER.
+        stored certificates: Vec<Vec<u8>>,
+        /// Display name of the tokens. The default is the name of the role.
+        sent display_name: String => |role| Some(&role.display_name),
+        /// Patterns of which one must match the common name, a DNS name or an email address.
+        null_until_sent allowed_names: Vec<String>,
+        /// Patterns of which one must match the common name (CN).
+        null_until_sent allowed_common_names: Vec<String>,
+        /// Patterns of which one must match a DNS name.
+        null_until_sent allowed_dns_sans: Vec<String>,
+        /// Patterns of which one must match an email address.
+        null_until_sent allowed_email_sans: Vec<String>,
+        /// Patterns of which one must match a URI.
+        null_until_sent allowed_uri_sans: Vec<String>,
+        /// Patterns of which one must match an organization (O).
+        sent allowed_organizations: Vec<String>,
+        /// Patterns of which one must match an organizational unit (OU).
+        null_until_sent allowed_organizational_units: Vec<String>,
+        /// Extensions that the certificate must have, as oid:pattern.
+        null_until_sent required_extensions: Vec<String>,
+        /// OIDs of certificate extensions. The token gets their values as metadata.
+        null_until_sent allowed_metadata_extensions: Vec<String>,
+        /// Oldest name of token_ttl.
+        sent lease: Ttl,
+        /// Not supported. It must be false.
+        sent ocsp_enabled: bool => |_| Some(false),
+        stored display_name: String,
+        stored token: TokenParams,
+    }
 }
 record!(Role);
 
@@ -112,12 +92,31 @@ record!(Role);
 struct Organizations(Vec<String>);
 record!(Organizations);
 
-impl Role {
-    /// Reads a role from storage. `name` is in lower case.
-    pub fn load(name: &str, view: &mut MountView) -> Result<Option<Self>, ApiError> {
-        view.get(&["cert", name])
-    }
+impl NamedRecord for Role {
+    const FOLDER: &'static [&'static str] = &["cert"];
 
+    fn show(&self, view: &mut MountView) -> Result<Map<String, Value>, ApiError> {
+        let mut data = self.to_json();
+        data.insert(
+            ORGANIZATIONS.to_owned(),
+            self.token.list_json(ORGANIZATIONS, &self.organizations(view)?),
+        );
+        let vault_defaults = OcspFields {
+            ocsp_ca_certificates: Some(String::new()),
+            ocsp_fail_open: Some(false),
+            ocsp_max_retries: Some(4),
+            ocsp_query_all_servers: Some(false),
+            ocsp_servers_override: self.token.is_used(OCSP_SERVERS).then(Vec::new),
+            ocsp_this_update_max_age: Some(Ttl(0)),
+        };
+        data.extend(into_object(json!(vault_defaults)));
+        data.extend(no_effect::load(&format!("certs/{}", self.name), view)?);
+        self.token.add_to(&mut data);
+        Ok(data)
+    }
+}
+
+impl Role {
     /// Reads the patterns for the organizations (O) of the subject. Empty for any.
     fn organizations(&self, view: &mut MountView) -> Result<Vec<String>, ApiError> {
         Ok(view.get::<Organizations>(&[ORGANIZATIONS, &self.name])?.unwrap_or_default().0)
@@ -181,8 +180,9 @@ impl Role {
             && self.required_extensions.iter().all(|wanted| has_extension(certificate, wanted))
     }
 
-    fn change(&mut self, fields: RoleFields, token: TokenFields) -> Result<(), ApiError> {
+    fn change(&mut self, mut fields: RoleFields, token: TokenFields) -> Result<(), ApiError> {
         self.token.change(TokenFields { ttl: token.ttl.or(fields.lease), ..token })?;
+        self.merge(&mut fields);
         if let Some(pem) = fields.certificate.filter(|pem| !pem.is_empty()) {
             let malformed = || ApiError::invalid("failed to parse certificate");
             let found = CertificateDer::pem_slice_iter(pem.as_bytes()).collect::<Result<Vec<_>, _>>();
@@ -209,29 +209,6 @@ impl Role {
         if self.certificates.is_empty() {
             return Err(ApiError::invalid("failed to parse certificate"));
         }
-        for (name, list, sent) in [
-            ("allowed_names", &mut self.allowed_names, fields.allowed_names),
-            ("allowed_common_names", &mut self.allowed_common_names, fields.allowed_common_names),
-            ("allowed_dns_sans", &mut self.allowed_dns_sans, fields.allowed_dns_sans),
-            ("allowed_email_sans", &mut self.allowed_email_sans, fields.allowed_email_sans),
-            ("allowed_uri_sans", &mut self.allowed_uri_sans, fields.allowed_uri_sans),
-            (
-                "allowed_organizational_units",
-                &mut self.allowed_organizational_units,
-                fields.allowed_organizational_units,
-            ),
-            ("required_extensions", &mut self.required_extensions, fields.required_extensions),
-            (
-                "allowed_metadata_extensions",
-                &mut self.allowed_metadata_extensions,
-                fields.allowed_metadata_extensions,
-            ),
-        ] {
-            if let Some(values) = sent {
-                *list = values;
-                self.token.mark_used(name);
-            }
-        }
         if self.required_extensions.iter().any(|wanted| !wanted.contains(':')) {
             return Err(ApiError::invalid("required_extensions are written as oid:value"));
         }
@@ -243,55 +220,6 @@ impl Role {
         }
         Ok(())
     }
-
-    fn to_json(&self, organizations: &[String]) -> Map<String, Value> {
-        let mut data = json::object([
-            ("certificate", self.pem.clone().into()),
-            ("display_name", self.display_name.clone().into()),
-            (ORGANIZATIONS, self.token.list_json(ORGANIZATIONS, organizations)),
-            // Vault's defaults. They have no effect without OCSP.
-            ("ocsp_ca_certificates", "".into()),
-            ("ocsp_enabled", false.into()),
-            ("ocsp_fail_open", false.into()),
-            ("ocsp_max_retries", 4.into()),
-            ("ocsp_query_all_servers", false.into()),
-            (OCSP_SERVERS, self.token.list_json(OCSP_SERVERS, &[])),
-            ("ocsp_this_update_max_age", 0.into()),
-        ]);
-        for (name, list) in [
-            ("allowed_names", &self.allowed_names),
-            ("allowed_common_names", &self.allowed_common_names),
-            ("allowed_dns_sans", &self.allowed_dns_sans),
-            ("allowed_email_sans", &self.allowed_email_sans),
-            ("allowed_uri_sans", &self.allowed_uri_sans),
-            ("allowed_organizational_units", &self.allowed_organizational_units),
-            ("required_extensions", &self.required_extensions),
-            ("allowed_metadata_extensions", &self.allowed_metadata_extensions),
-        ] {
-            data.insert(name.to_owned(), self.token.list_json(name, list));
-        }
-        self.token.add_to(&mut data);
-        data
-    }
-}
-
-/// Whether the role that the request path names exists.
-pub(super) fn exists(request: &EngineRequest<'_>, view: &mut MountView) -> Result<bool, ApiError> {
-    Ok(Role::load(request.param("name"), view)?.is_some())
-}
-
-/// Lists the names of the roles.
-pub(super) fn list(request: &EngineRequest<'_>, _: NoFields, view: &mut MountView) -> HandlerResult {
-    list_response(view.list_page(&["cert"], &request.original.page()?)?)
-}
-
-/// Returns the settings of a role.
-pub(super) fn read(request: &EngineRequest<'_>, _: NoFields, view: &mut MountView) -> HandlerResult {
-    let name = request.param("name");
-    let role = Role::load(name, view)?.ok_or(ApiError::NotFound)?;
-    let mut data = role.to_json(&role.organizations(view)?);
-    data.extend(no_effect::load(&format!("certs/{name}"), view)?);
-    Ok(ResponseBody::data(data))
 }
 
 /// Creates or changes a role.
@@ -312,16 +240,8 @@ pub(super) fn write(
         role.store_organizations(patterns, view)?;
         role.token.mark_used(ORGANIZATIONS);
     }
-    let ocsp = serde_json::json!({
-        "ocsp_ca_certificates": ocsp.ocsp_ca_certificates,
-        "ocsp_fail_open": ocsp.ocsp_fail_open,
-        "ocsp_max_retries": ocsp.ocsp_max_retries,
-        "ocsp_query_all_servers": ocsp.ocsp_query_all_servers,
-        OCSP_SERVERS: ocsp.ocsp_servers_override,
-        "ocsp_this_update_max_age": ocsp.ocsp_this_update_max_age.map(|age| age.0),
-    });
-    no_effect::change(&format!("certs/{name}"), ocsp, view)?;
-    view.put(&["cert", name], &role)?;
+    no_effect::change(&format!("certs/{name}"), json!(ocsp), view)?;
+    role.save(name, view)?;
     Ok(ResponseBody::NoContent)
 }
 

@@ -35,7 +35,7 @@ pub(super) async fn add_groups(
         _ => None,
     };
     let Some(url) = url else { return Ok(()) };
-    if !url.starts_with("https://") && provider.config.discovery_url.starts_with("https://") {
+    if !url.starts_with("https://") && provider.config.oidc_discovery_url.starts_with("https://") {
         return Err(unreachable("the source of the groups has no https URL".to_owned()));
     }
     let bearer = Zeroizing::new(format!("Bearer {}", access_token.expose()));

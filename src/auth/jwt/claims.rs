@@ -62,13 +62,13 @@ impl Claims {
     /// A missing `exp` or `nbf` is derived from the other times and a leeway, as in Vault.
     fn check_times(&self, role: &Role, now_s: i64) -> Result<(), Refusal> {
         let (issued, not_before, expires) = (self.time("iat")?, self.time("nbf")?, self.time("exp")?);
-        let lifetime_s = leeway(role.expiration_leeway_s, DEFAULT_LEEWAY_S);
+        let lifetime_s = leeway(role.expiration_leeway.0, DEFAULT_LEEWAY_S);
         let Some(expires) = expires.or(issued.max(not_before).map(|start| start.saturating_add(lifetime_s)))
         else {
             let message = "no issued at (iat), not before (nbf), or expiration time (exp) claims in token";
             return Err(Refusal::new("exp", message));
         };
-        let earliest = expires.saturating_sub(leeway(role.not_before_leeway_s, DEFAULT_LEEWAY_S));
+        let earliest = expires.saturating_sub(leeway(role.not_before_leeway.0, DEFAULT_LEEWAY_S));
         let not_before = not_before.or(issued).unwrap_or(earliest);
 
         let skew_s = clock_skew_s(role);
@@ -109,7 +109,7 @@ impl Claims {
     /// Returns the name of the client's alias.
     pub fn user(&self, role: &Role) -> Result<String, Refusal> {
         let name = &role.user_claim;
-        let value = if role.user_claim_is_pointer { self.get(name) } else { self.0.get(name) };
+        let value = if role.user_claim_json_pointer { self.get(name) } else { self.0.get(name) };
         let problem = match value {
             Some(Value::String(user)) if !user.is_empty() => return Ok(user.clone()),
             Some(Value::String(_)) => "is empty",
@@ -122,7 +122,7 @@ impl Claims {
     /// Returns the mapped claims. A claim that the token does not have is left out.
     pub fn metadata(&self, role: &Role) -> Result<BTreeMap<String, String>, Refusal> {
         let mut metadata = BTreeMap::new();
-        for (name, key) in &role.claim_mappings {
+        for (name, key) in &role.claim_mappings.0 {
             let Some(value) = self.get(name) else { continue };
             let invalid =
                 || Refusal::new("claim_mappings", format!("error converting claim '{name}' to string"));
@@ -156,7 +156,7 @@ const GROUPS_OVERAGE: &str = "; the provider left it out because the user has to
 
 /// Returns by how many seconds the clock of the provider may differ from ours.
 pub(super) fn clock_skew_s(role: &Role) -> i64 {
-    leeway(role.clock_skew_leeway_s, DEFAULT_CLOCK_SKEW_S)
+    leeway(role.clock_skew_leeway.0, DEFAULT_CLOCK_SKEW_S)
 }
 
 /// Returns a leeway in seconds. The setting 0 selects the default, and a negative one gives 0.

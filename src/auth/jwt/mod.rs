@@ -21,11 +21,17 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 
 pub(super) use self::signature::{is_public_key, is_signed_by};
-use self::{claims::Claims, provider::Provider, role::ParsedRole, signature::SignedToken, state::State};
+use self::{
+    claims::Claims,
+    provider::Provider,
+    role::{ParsedRole, Role},
+    signature::SignedToken,
+    state::State,
+};
 use crate::{
     framework::{
-        Access, AuthMethod, Description, Engine, EngineRequest, Login, LoginLog, MountView, login_response,
-        reads, route, writes,
+        Access, AuthMethod, Description, Engine, EngineRequest, Login, LoginLog, MountView, NamedRecord,
+        login_response, reads, route, writes,
     },
     logical::{
         ApiError, HandlerResult,
@@ -62,10 +68,10 @@ fn describe(name: &'static str) -> Description {
             route("oidc/poll", &[Update], Access::Login, writes(oidc::poll)),
             route("config", &[Read], Access::Token, reads(config::read)),
             route("config", &[Update], Access::Token, writes(config::write)).prepare(config::check),
-            route("role", &[List], Access::Token, reads(role::list)),
-            route("role/{name}", &[Read], Access::Token, reads(role::read)),
-            route("role/{name}", &[Update], Access::Token, writes(role::write)).exists(role::exists),
-            route("role/{name}", &[Delete], Access::Token, writes(role::delete)),
+            route("role", &[List], Access::Token, reads(Role::list)),
+            route("role/{name}", &[Read], Access::Token, reads(Role::read)),
+            route("role/{name}", &[Update], Access::Token, writes(role::write)).exists(Role::exists),
+            route("role/{name}", &[Delete], Access::Token, writes(Role::delete)),
         ],
     }
 }
@@ -171,7 +177,7 @@ fn login(request: &EngineRequest<'_>, fields: LoginFields, view: &mut MountView)
     check_address(&name, &role, request)?;
 
     let invalid = |refusal: Refusal| refusal.prefixed("error validating token:").report(request, &name);
-    let token = SignedToken::parse(jwt.expose(), &provider.config.algorithms).map_err(invalid)?;
+    let token = SignedToken::parse(jwt.expose(), &provider.config.jwt_supported_algs).map_err(invalid)?;
     // With a known key, a login needs no slow work and runs only once.
     let claims = match provider.verify_without_waiting(&token) {
         Some(verified) => verified,

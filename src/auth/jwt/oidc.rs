@@ -94,7 +94,7 @@ pub(super) fn auth_url(
     }
     let redirect_uri = fields.redirect_uri.filter(|uri| !uri.is_empty());
     let redirect_uri = redirect_uri.ok_or_else(|| ApiError::invalid("missing redirect_uri"))?;
-    if !role.redirect_uris.iter().any(|allowed| is_same_redirect(allowed, &redirect_uri)) {
+    if !role.allowed_redirect_uris.iter().any(|allowed| is_same_redirect(allowed, &redirect_uri)) {
         // As in Vault, the client gets an empty URL instead of the error.
         Refusal::new("allowed_redirect_uris", "unauthorized redirect_uri")
             .with_detail(redirect_uri)
@@ -107,22 +107,22 @@ pub(super) fn auth_url(
     let endpoint = endpoint.map_err(|refusal| refusal.report(request, &name))?;
 
     // As in Vault, the provider posts the form of a console login to the API.
-    let redirect_uri = match provider.config.response_mode == FORM_POST {
+    let redirect_uri = match provider.config.oidc_response_mode == FORM_POST {
         true => redirect_uri.replacen(CONSOLE_PREFIX, "/v1/", 1),
         false => redirect_uri,
     };
     let grant = Grant::Redirect(redirect_uri.clone());
     let state = State::new(name, grant, client_nonce.expose(), request, view.now_ms());
     let challenge = URL_SAFE_NO_PAD.encode(Sha256::digest(state.verifier(request).expose()));
-    let max_age = if role.max_age_s > 0 { role.max_age_s.to_string() } else { String::new() };
+    let max_age = if role.max_age.0 > 0 { role.max_age.0.to_string() } else { String::new() };
     let query = form(&[
-        ("client_id", &provider.config.client_id),
+        ("client_id", &provider.config.oidc_client_id),
         ("code_challenge", &challenge),
         ("code_challenge_method", "S256"),
         ("max_age", &max_age),
         ("nonce", state.nonce(request).expose()),
         ("redirect_uri", &redirect_uri),
-        ("response_mode", &provider.config.response_mode),
+        ("response_mode", &provider.config.oidc_response_mode),
         ("response_type", "code"),
         ("scope", &scope(role)),
         ("state", &state.seal(request)),
@@ -141,7 +141,7 @@ fn begin_on_device(
     if client_nonce.is_empty() {
         return Err(ApiError::invalid("missing client_nonce"));
     }
-    let max_age = if role.max_age_s > 0 { role.max_age_s.to_string() } else { String::new() };
+    let max_age = if role.max_age.0 > 0 { role.max_age.0.to_string() } else { String::new() };
     let fields = form(&[("scope", &scope(role)), ("max_age", &max_age)]);
     let answer = call_provider(view, Some(|_| false), |client| async move {
         let url =
@@ -157,7 +157,7 @@ fn begin_on_device(
             .report(request, &name));
     };
     let interval_s =
-        Some(role.poll_interval_s).filter(|interval| *interval > 0).or(answer["interval"].as_u64());
+        Some(role.poll_interval.0).filter(|interval| *interval > 0).or(answer["interval"].as_u64());
     let grant = Grant::Device(device_code.to_owned());
     let state = State::new(name, grant, client_nonce.expose(), request, view.now_ms());
     Ok(ResponseBody::data(json::object([
@@ -186,7 +186,7 @@ pub(super) fn form_post(
     (fields, code, ErrorField { error }): (PollFields, CodeFields, ErrorField),
     view: &mut MountView,
 ) -> HandlerResult {
-    if load_provider(view)?.config.response_mode != FORM_POST {
+    if load_provider(view)?.config.oidc_response_mode != FORM_POST {
         return Err(ApiError::MethodNotAllowed);
     }
     let (state, code) = (fields.state.unwrap_or_default(), code.code.unwrap_or_default());
@@ -274,7 +274,7 @@ fn finish(
                 user.claims.0[name] = value;
             }
         }
-        if role.logs_claims {
+        if role.verbose_oidc_logging {
             tracing::debug!(role = name.as_str(), claims = %user.claims.0, "claims of an OIDC login");
         }
         accept(&user.claims, &name, &parsed, request)
@@ -307,14 +307,14 @@ fn check_id_token(
 ) -> Result<(), Refusal> {
     let config = &provider.config;
     claims.check_registered(&config.bound_issuer, role, now_ms)?;
-    let is_ours = claims.audiences().iter().any(|audience| *audience == config.client_id)
+    let is_ours = claims.audiences().iter().any(|audience| *audience == config.oidc_client_id)
         && match claims.text("azp") {
             "" => claims.audiences().len() == 1,
-            party => party == config.client_id,
+            party => party == config.oidc_client_id,
         };
     let oldest_s =
-        ((now_ms / 1_000).saturating_sub(role.max_age_s) as i64).saturating_sub(clock_skew_s(role));
-    let (check, message) = if claims.text("iss") != config.discovery_url {
+        ((now_ms / 1_000).saturating_sub(role.max_age.0) as i64).saturating_sub(clock_skew_s(role));
+    let (check, message) = if claims.text("iss") != config.oidc_discovery_url {
         ("iss", "invalid issuer (iss) claim")
     } else if claims.time("exp")?.is_none() {
         ("exp", "the ID token has no expiration time (exp) claim")
@@ -324,7 +324,7 @@ fn check_id_token(
         ("aud", "invalid audience (aud) claim: the ID token is for another client")
     } else if nonce.is_some_and(|nonce| !nonce.ct_eq(claims.text("nonce"))) {
         ("nonce", "invalid nonce claim: the ID token belongs to another login")
-    } else if role.max_age_s > 0 && claims.time("auth_time")?.is_none_or(|time| time < oldest_s) {
+    } else if role.max_age.0 > 0 && claims.time("auth_time")?.is_none_or(|time| time < oldest_s) {
         ("max_age", "invalid auth_time claim: it is missing, or older than max_age of the role")
     } else {
         return Ok(());
@@ -405,8 +405,8 @@ impl Client {
             return Err(Refusal::new("id_token", "No id_token found in response.").prefixed(TOKEN_INVALID));
         }
         let invalid = |refusal: Refusal| refusal.prefixed(TOKEN_INVALID);
-        let token =
-            SignedToken::parse(id_token.expose(), &self.provider.config.algorithms).map_err(invalid)?;
+        let token = SignedToken::parse(id_token.expose(), &self.provider.config.jwt_supported_algs)
+            .map_err(invalid)?;
         let mut claims = self.provider.verify(&token).await.map_err(invalid)?;
         azure::add_groups(&mut claims, groups_claim, &access_token, &self.provider, &self.source().http)
             .await?;
@@ -434,7 +434,8 @@ impl Client {
     /// Providers do not publish which of the two ways of RFC 6749, section 2.3.1 one client must use.
     /// They refuse the wrong one with all kinds of errors.
     async fn post(&self, url: &str, fields: &str) -> Result<Value, Refusal> {
-        let (id, secret) = (&self.provider.config.client_id, self.provider.config.client_secret.expose());
+        let (id, secret) =
+            (&self.provider.config.oidc_client_id, self.provider.config.oidc_client_secret.expose());
         let pair = Zeroizing::new(format!("{}:{}", escape_query(id), escape_query(secret)));
         let basic = Zeroizing::new(format!("Basic {}", STANDARD.encode(pair.as_bytes())));
         let body =
@@ -493,7 +494,7 @@ fn form(fields: &[(&str, &str)]) -> Zeroizing<String> {
 }
 
 fn scope(role: &Role) -> String {
-    let others = role.scopes.iter().map(String::as_str).filter(|scope| *scope != "openid");
+    let others = role.oidc_scopes.iter().map(String::as_str).filter(|scope| *scope != "openid");
     std::iter::once("openid").chain(others).collect::<Vec<_>>().join(" ")
 }
 

@@ -85,16 +85,17 @@ impl Cacheable for Provider {
     type Stored = StoredConfig;
 
     fn parse(StoredConfig { config, fetch_groups }: StoredConfig) -> Result<Self, ApiError> {
-        let static_keys = config.public_keys.iter().map(|pem| Key::from_pem(pem)).collect::<Option<Vec<_>>>();
+        let static_keys =
+            config.jwt_validation_pubkeys.iter().map(|pem| Key::from_pem(pem)).collect::<Option<Vec<_>>>();
         let static_keys = static_keys.ok_or_else(|| {
             ApiError::invalid("error parsing public key: data does not contain any valid public keys")
         })?;
-        let jwks = Some(&config.jwks).filter(|jwks| !jwks.jwks_url.is_empty());
-        let sets = jwks.into_iter().chain(&config.jwks_pairs);
+        let single = (!config.jwks_url.is_empty()).then_some((&config.jwks_url, &config.jwks_ca_pem));
+        let pairs = config.jwks_pairs.iter().map(|pair| (&pair.jwks_url, &pair.jwks_ca_pem));
         let mut sources: Vec<_> =
-            sets.map(|set| Source::new(&set.jwks_url, &set.jwks_ca_pem, false)).collect();
-        if !config.discovery_url.is_empty() {
-            sources.push(Source::new(&config.discovery_url, &config.discovery_ca_pem, true));
+            single.into_iter().chain(pairs).map(|(url, ca_pem)| Source::new(url, ca_pem, false)).collect();
+        if !config.oidc_discovery_url.is_empty() {
+            sources.push(Source::new(&config.oidc_discovery_url, &config.oidc_discovery_ca_pem, true));
         }
         Ok(Self {
             budget: CallBudget::default(),
@@ -114,7 +115,7 @@ impl Provider {
 
     /// Returns the server with the OpenID Connect endpoints, if this mount is a client there.
     pub fn oidc(&self) -> Option<&Source> {
-        self.sources.first().filter(|_| !self.config.client_id.is_empty())
+        self.sources.first().filter(|_| !self.config.oidc_client_id.is_empty())
     }
 
     /// Verifies a token with the keys in memory. `None` if [`verify`](Self::verify) has to decide.

@@ -2,44 +2,39 @@
 
 use std::sync::Arc;
 
-use bincode::{Decode, Encode};
-use schemars::JsonSchema;
-use serde::Deserialize;
-use serde_json::json;
-
 use super::{
     api_server::{ApiServer, LOCAL_CA},
     jwt,
 };
 use crate::{
     framework::{EngineRequest, MountView},
-    logical::{ApiError, HandlerResult, ResponseBody, fields::NoFields, json::into_object, record::record},
+    logical::{ApiError, HandlerResult, ResponseBody, fields::NoFields, record::record, settings::settings},
     secret::SecretString,
 };
 
 const PATH: &[&str] = &["config"];
 
-/// The configuration of a mount. A request replaces all of it.
-#[derive(Default, Encode, Decode, Deserialize, JsonSchema)]
-#[serde(default)]
-pub struct Config {
-    /// URL of the API server.
-    kubernetes_host: String,
-    /// CA of the API server in PEM. The default is the CA of the pod in which the vault runs.
-    pub kubernetes_ca_cert: String,
-    /// Token with which the vault calls the API server. The default is the token of its own pod, or
-    /// else the token of the client.
-    pub token_reviewer_jwt: SecretString,
-    /// Public keys or certificates in PEM. If there are any, one of them must have signed a token.
-    pub pem_keys: Vec<String>,
-    /// Issuer that tokens must have, if disable_iss_validation is false. Without it, any issuer is allowed.
-    issuer: String,
-    /// Whether the issuer is left to the API server. The default is true.
-    disable_iss_validation: Option<bool>,
-    /// If true, the vault does not use the CA and the token of its own pod.
-    pub disable_local_ca_jwt: bool,
-    /// Whether annotations vault.hashicorp.com/alias-metadata-NAME of a service account become metadata.
-    pub use_annotations_as_alias_metadata: bool,
+settings! {
+    /// The configuration of a mount. A request replaces all of it.
+    pub struct Config from ConfigFields {
+        /// URL of the API server.
+        kubernetes_host: String,
+        /// CA of the API server in PEM. The default is the CA of the pod in which the vault runs.
+        kubernetes_ca_cert: String,
+        /// Token with which the vault calls the API server. The default is the token of its own pod, or
+        /// else the token of the client.
+        hidden token_reviewer_jwt: SecretString,
+        /// Public keys or certificates in PEM. If there are any, one of them must have signed a token.
+        pem_keys: Vec<String>,
+        /// Issuer that tokens must have, if disable_iss_validation is false. Without it, any issuer is allowed.
+        issuer: String,
+        /// Whether the issuer is left to the API server. The default is true.
+        disable_iss_validation: Option<bool> => |config| Some(config.disable_iss_validation.unwrap_or(true)),
+        /// If true, the vault does not use the CA and the token of its own pod.
+        disable_local_ca_jwt: bool,
+        /// Whether annotations vault.hashicorp.com/alias-metadata-NAME of a service account become metadata.
+        use_annotations_as_alias_metadata: bool,
+    }
 }
 record!(Config);
 
@@ -71,19 +66,14 @@ pub fn api_server(view: &mut MountView) -> Result<Arc<ApiServer>, ApiError> {
 
 pub fn read(_: &EngineRequest<'_>, _: NoFields, view: &mut MountView) -> HandlerResult {
     let config: Config = view.get(PATH)?.ok_or(ApiError::NotFound)?;
-    Ok(ResponseBody::data(into_object(json!({
-        "kubernetes_host": config.kubernetes_host,
-        "kubernetes_ca_cert": config.kubernetes_ca_cert,
-        "token_reviewer_jwt_set": !config.token_reviewer_jwt.is_empty(),
-        "pem_keys": config.pem_keys,
-        "issuer": config.issuer,
-        "disable_iss_validation": config.disable_iss_validation.unwrap_or(true),
-        "disable_local_ca_jwt": config.disable_local_ca_jwt,
-        "use_annotations_as_alias_metadata": config.use_annotations_as_alias_metadata,
-    }))))
+    let mut data = config.to_json();
+    data.insert("token_reviewer_jwt_set".to_owned(), (!config.token_reviewer_jwt.is_empty()).into());
+    Ok(ResponseBody::data(data))
 }
 
-pub fn write(_: &EngineRequest<'_>, mut config: Config, view: &mut MountView) -> HandlerResult {
+pub fn write(_: &EngineRequest<'_>, mut fields: ConfigFields, view: &mut MountView) -> HandlerResult {
+    let mut config = Config::default();
+    config.merge(&mut fields);
     if config.kubernetes_host.is_empty() {
         return Err(ApiError::invalid("no host provided"));
     }

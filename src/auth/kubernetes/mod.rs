@@ -26,8 +26,8 @@ use self::{
 use super::jwt;
 use crate::{
     framework::{
-        Access, AuthMethod, Description, Engine, EngineRequest, Login, LoginLog, MountView, login_response,
-        reads, route, writes,
+        Access, AuthMethod, Description, Engine, EngineRequest, Login, LoginLog, MountView, NamedRecord,
+        login_response, reads, route, writes,
     },
     logical::{
         ApiError, HandlerResult,
@@ -59,10 +59,10 @@ static DESCRIPTION: LazyLock<Description> = LazyLock::new(|| Description {
         route("login", &[Update], Access::Login, writes(login)).prepare(ask_api_server),
         route("config", &[Read], Access::Token, reads(config::read)),
         route("config", &[Update], Access::Token, writes(config::write)),
-        route("role", &[List], Access::Token, reads(role::list)),
-        route("role/{name}", &[Read], Access::Token, reads(role::read)),
-        route("role/{name}", &[Update], Access::Token, writes(role::write)).exists(role::exists),
-        route("role/{name}", &[Delete], Access::Token, writes(role::delete)),
+        route("role", &[List], Access::Token, reads(Role::list)),
+        route("role/{name}", &[Read], Access::Token, reads(Role::read)),
+        route("role/{name}", &[Update], Access::Token, writes(role::write)).exists(Role::exists),
+        route("role/{name}", &[Delete], Access::Token, writes(Role::delete)),
     ],
 });
 
@@ -113,7 +113,7 @@ impl AuthMethod for Kubernetes {
         token: &TokenRecord,
         view: &mut MountView,
     ) -> Result<TokenRecord, ApiError> {
-        let role = role::find(&token.role, view)?;
+        let role = Role::load(&token.role, view)?;
         let role = role.ok_or_else(|| ApiError::invalid("the role of this token does not exist any more"))?;
         let meta = |name: &str| token.meta.get(name).cloned().unwrap_or_default();
         let account = ServiceAccount {
@@ -273,7 +273,7 @@ fn login_role(fields: &LoginFields, view: &mut MountView) -> Result<Role, ApiErr
     if fields.jwt.is_empty() {
         return Err(ApiError::invalid("missing jwt"));
     }
-    role::find(&fields.role.to_lowercase(), view)?.ok_or_else(|| match fields.role.len() {
+    Role::load(&fields.role.to_lowercase(), view)?.ok_or_else(|| match fields.role.len() {
         // Repeat only a short name. A longer one could be a JWT in the wrong field.
         ..=64 => ApiError::invalid(format!("invalid role name {:?}", fields.role)),
         _ => ApiError::invalid("invalid role name"),

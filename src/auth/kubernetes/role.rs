@@ -2,18 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use bincode::{Decode, Encode};
-use schemars::JsonSchema;
 use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::{Map, Value};
 
 use super::api_server::{ApiServer, Failure, ServiceAccount};
 use crate::{
-    framework::{EngineRequest, MountView, TokenFields, TokenParams, list_response},
-    logical::{
-        ApiError, HandlerResult, ResponseBody, fields::NoFields, glob_matches, json::into_object,
-        record::record,
-    },
+    framework::{EngineRequest, MountView, NamedRecord, TokenFields, TokenParams},
+    logical::{ApiError, HandlerResult, ResponseBody, glob_matches, record::record, settings::settings},
 };
 
 const ROLES: &str = "role";
@@ -22,36 +17,33 @@ const MAX_NAME_BYTES: usize = 256;
 const MAX_AUDIENCES: usize = 64;
 const MAX_SELECTOR_BYTES: usize = 8_192;
 
-/// A role.
-#[derive(Clone, Default, Encode, Decode)]
-pub struct Role {
-    pub name: String,
-    account_names: Vec<String>,
-    namespaces: Vec<String>,
-    /// A [`LabelSelector`] in JSON or YAML. Empty if the role has none.
-    namespace_selector: String,
-    audience: String,
-    /// Whether the alias of a login is `namespace/name`, and not the UID.
-    pub alias_is_name: bool,
-    pub token: TokenParams,
+settings! {
+    /// A role.
+    #[derive(Clone)]
+    pub struct Role from RoleFields {
+        stored name: String,
+        /// Names of the service accounts that may log in. "*" matches any text.
+        bound_service_account_names: Vec<String>,
+        /// Their namespaces. "*" matches any text.
+        bound_service_account_namespaces: Vec<String> => |role| {
+            Some(Some(&role.bound_service_account_namespaces).filter(|globs| !globs.is_empty()))
+        },
+        /// A label selector in JSON or YAML for further namespaces. The reviewer must get namespaces.
+        bound_service_account_namespace_selector: String,
+        /// Audience that a token must have. Without it, tokens for every audience can log in.
+        audience: String => |role| (!role.audience.is_empty()).then_some(&role.audience),
+        /// Name of the entity alias: serviceaccount_uid (the default) or serviceaccount_name.
+        sent alias_name_source: String => |role| {
+            Some(if role.alias_is_name { "serviceaccount_name" } else { "serviceaccount_uid" })
+        },
+        /// Whether the alias of a login is `namespace/name`, and not the UID.
+        stored alias_is_name: bool,
+        /// Former name of token_num_uses.
+        sent num_uses: i64,
+        stored token: TokenParams,
+    }
 }
 record!(Role);
-
-#[derive(Deserialize, JsonSchema)]
-pub struct RoleFields {
-    /// Names of the service accounts that may log in. "*" matches any text.
-    bound_service_account_names: Option<Vec<String>>,
-    /// Their namespaces. "*" matches any text.
-    bound_service_account_namespaces: Option<Vec<String>>,
-    /// A label selector in JSON or YAML for further namespaces. The reviewer must get namespaces.
-    bound_service_account_namespace_selector: Option<String>,
-    /// Audience that a token must have. Without it, tokens for every audience can log in.
-    audience: Option<String>,
-    /// Name of the entity alias: serviceaccount_uid (the default) or serviceaccount_name.
-    alias_name_source: Option<String>,
-    /// Former name of token_num_uses.
-    num_uses: Option<i64>,
-}
 
 /// A label selector of Kubernetes. All of its conditions must hold.
 #[derive(Default, Deserialize)]
@@ -122,14 +114,15 @@ impl Role {
         jwt: &str,
     ) -> Result<(), Failure> {
         let is_listed = |globs: &[String], name: &str| globs.iter().any(|glob| glob_matches(glob, name));
-        let is_bound_namespace = match LabelSelector::parse(&self.namespace_selector) {
-            _ if is_listed(&self.namespaces, &account.namespace) => true,
+        let is_bound_name = is_listed(&self.bound_service_account_names, &account.name);
+        let is_bound_namespace = match LabelSelector::parse(&self.bound_service_account_namespace_selector) {
+            _ if is_listed(&self.bound_service_account_namespaces, &account.namespace) => true,
             // The name is refused below, whatever the labels are.
-            Some(_) if !is_listed(&self.account_names, &account.name) => true,
+            Some(_) if !is_bound_name => true,
             Some(selector) => selector.matches(&server.labels(&account.namespace, jwt).await?),
             None => false,
         };
-        let check = match (is_bound_namespace, is_listed(&self.account_names, &account.name)) {
+        let check = match (is_bound_namespace, is_bound_name) {
             (true, true) => return Ok(()),
             (true, false) => "bound_service_account_names",
             (false, _) => "bound_service_account_namespaces",
@@ -138,66 +131,45 @@ impl Role {
     }
 }
 
-/// Returns a role. `name` must be in lower case.
-pub fn find(name: &str, view: &mut MountView) -> Result<Option<Role>, ApiError> {
-    if name.is_empty() || name.len() > MAX_NAME_BYTES { Ok(None) } else { view.get(&[ROLES, name]) }
-}
+impl NamedRecord for Role {
+    const FOLDER: &'static [&'static str] = &[ROLES];
 
-pub fn exists(request: &EngineRequest<'_>, view: &mut MountView) -> Result<bool, ApiError> {
-    Ok(find(request.param("name"), view)?.is_some())
-}
-
-pub fn list(request: &EngineRequest<'_>, _: NoFields, view: &mut MountView) -> HandlerResult {
-    list_response(view.list_page(&[ROLES], &request.original.page()?)?)
-}
-
-pub fn read(request: &EngineRequest<'_>, _: NoFields, view: &mut MountView) -> HandlerResult {
-    let role = find(request.param("name"), view)?.ok_or(ApiError::NotFound)?;
-    let mut data = into_object(json!({
-        "bound_service_account_names": role.account_names,
-        "bound_service_account_namespaces": (!role.namespaces.is_empty()).then_some(&role.namespaces),
-        "bound_service_account_namespace_selector": role.namespace_selector,
-        "alias_name_source": if role.alias_is_name { "serviceaccount_name" } else { "serviceaccount_uid" },
-    }));
-    if !role.audience.is_empty() {
-        data.insert("audience".to_owned(), role.audience.into());
+    fn show(&self, _: &mut MountView) -> Result<Map<String, Value>, ApiError> {
+        let mut data = self.to_json();
+        self.token.add_to(&mut data);
+        Ok(data)
     }
-    role.token.add_to(&mut data);
-    Ok(ResponseBody::data(data))
+
+    fn load(name: &str, view: &mut MountView) -> Result<Option<Self>, ApiError> {
+        if name.is_empty() || name.len() > MAX_NAME_BYTES { Ok(None) } else { view.get(&[ROLES, name]) }
+    }
 }
 
 pub fn write(
     request: &EngineRequest<'_>,
-    (fields, mut token): (RoleFields, TokenFields),
+    (mut fields, mut token): (RoleFields, TokenFields),
     view: &mut MountView,
 ) -> HandlerResult {
     let name = request.param("name");
     if name.len() > MAX_NAME_BYTES {
         return Err(ApiError::invalid(format!("the name of a role has at most {MAX_NAME_BYTES} bytes")));
     }
-    let old = find(name, view)?.unwrap_or_default();
-    let mut role = Role {
-        name: name.to_owned(),
-        account_names: fields.bound_service_account_names.unwrap_or(old.account_names),
-        namespaces: fields.bound_service_account_namespaces.unwrap_or(old.namespaces),
-        namespace_selector: fields.bound_service_account_namespace_selector.unwrap_or(old.namespace_selector),
-        audience: fields.audience.unwrap_or(old.audience),
-        alias_is_name: match fields.alias_name_source.as_deref() {
-            None | Some("") => old.alias_is_name,
-            Some("serviceaccount_uid") => false,
-            Some("serviceaccount_name") => true,
-            Some(_) => {
-                return Err(ApiError::invalid(
-                    "invalid alias_name_source, must be one of: serviceaccount_uid, serviceaccount_name",
-                ));
-            }
-        },
-        token: old.token,
-    };
+    let mut role = Role { name: name.to_owned(), ..Role::load(name, view)?.unwrap_or_default() };
+    role.merge(&mut fields);
+    match fields.alias_name_source.as_deref() {
+        None | Some("") => {}
+        Some("serviceaccount_uid") => role.alias_is_name = false,
+        Some("serviceaccount_name") => role.alias_is_name = true,
+        Some(_) => {
+            return Err(ApiError::invalid(
+                "invalid alias_name_source, must be one of: serviceaccount_uid, serviceaccount_name",
+            ));
+        }
+    }
     token.token_num_uses = role.token.either("num_uses", token.token_num_uses, fields.num_uses);
     role.token.change(token)?;
     check_bounds(&role).map_err(ApiError::invalid)?;
-    view.put(&[ROLES, name], &role)?;
+    role.save(name, view)?;
     let warning = format!(
         "Role {name} does not have an audience configured. While audiences are not required, consider specifying one \
          if your use case would benefit from additional JWT claim verification."
@@ -207,23 +179,19 @@ pub fn write(
 
 fn check_bounds(role: &Role) -> Result<(), &'static str> {
     let mixes_all = |globs: &[String]| globs.len() > 1 && globs.iter().any(|glob| glob == "*");
-    let has_selector = !role.namespace_selector.is_empty();
-    if role.account_names.is_empty() {
+    let (names, namespaces) = (&role.bound_service_account_names, &role.bound_service_account_namespaces);
+    let selector = &role.bound_service_account_namespace_selector;
+    if names.is_empty() {
         Err("\"bound_service_account_names\" can not be empty")
-    } else if role.namespaces.is_empty() && !has_selector {
+    } else if namespaces.is_empty() && selector.is_empty() {
         Err(
             "\"bound_service_account_namespaces\" can not be empty if \"bound_service_account_namespace_selector\" is not set",
         )
-    } else if mixes_all(&role.account_names) || mixes_all(&role.namespaces) {
+    } else if mixes_all(names) || mixes_all(namespaces) {
         Err("can not mix \"*\" with values")
-    } else if has_selector && LabelSelector::parse(&role.namespace_selector).is_none() {
+    } else if !selector.is_empty() && LabelSelector::parse(selector).is_none() {
         Err("invalid \"bound_service_account_namespace_selector\" configured")
     } else {
         Ok(())
     }
-}
-
-pub fn delete(request: &EngineRequest<'_>, _: NoFields, view: &mut MountView) -> HandlerResult {
-    view.delete(&[ROLES, request.param("name")])?;
-    Ok(ResponseBody::NoContent)
 }

@@ -2,11 +2,11 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use bincode::{Decode, Encode};
 use keystead_tls::ClientTls;
 use rustls::{ClientConfig, version};
 use schemars::JsonSchema;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
 use zeroize::Zeroizing;
 
 use super::{connection::Server, names};
@@ -15,8 +15,9 @@ use crate::{
     logical::{
         ApiError, HandlerResult, ResponseBody,
         fields::{NoFields, Ttl},
-        json,
+        json::into_object,
         record::record,
+        settings::settings,
     },
     secret::SecretString,
 };
@@ -30,108 +31,94 @@ const DEREFERENCE: [&str; 4] = ["never", "searching", "finding", "always"];
 const TLS_VERSIONS: [&str; 4] = ["tls10", "tls11", "tls12", "tls13"];
 const MAX_URLS: usize = 10;
 
-/// Declares the settings that a client writes and reads as they are, with their defaults.
-macro_rules! settings {
-    ($($(#[doc = $help:literal])+ $name:ident: $type:ty = $default:expr,)+) => {
-        #[derive(Deserialize, JsonSchema)]
-        pub struct SettingFields {
-            $($(#[doc = $help])+ $name: Option<$type>,)+
-        }
-
-        /// All settings except secrets and durations.
-        #[derive(Clone, Encode, Decode)]
-        pub struct Settings {
-            $($(#[doc = $help])+ pub $name: $type,)+
-        }
-
-        impl Default for Settings {
-            fn default() -> Self {
-                Self { $($name: $default,)+ }
-            }
-        }
-
-        impl Settings {
-            fn change(&mut self, fields: SettingFields) {
-                $(if let Some(value) = fields.$name { self.$name = value; })+
-            }
-
-            fn into_json(self) -> serde_json::Map<String, serde_json::Value> {
-                json::object([$((stringify!($name), self.$name.into()),)+])
-            }
-        }
-    };
+settings! {
+    /// The servers, and how to search in them.
+    #[derive(Clone)]
+    pub struct Settings from SettingFields {
+        /// URLs of the servers, separated by commas. The first one that answers is used.
+        url: String = "ldap://127.0.0.1".to_owned(),
+        /// If true, connections to ldap:// URLs are encrypted with StartTLS.
+        starttls: bool,
+        /// Certificates of the CAs of the servers, in PEM. The default is the CAs of the system.
+        certificate: String,
+        /// If true, the certificates of the servers are not verified.
+        insecure_tls: bool,
+        /// Lowest version of TLS: tls12 or tls13. Older versions are never used.
+        tls_min_version: String = "tls12".to_owned(),
+        /// Highest version of TLS: tls12 or tls13.
+        tls_max_version: String = "tls12".to_owned(),
+        /// Name of the account that searches for users and groups.
+        binddn: String,
+        /// If true, users are found by an anonymous search unless there is a bindpass.
+        discoverdn: bool,
+        /// The entry below which the users are.
+        userdn: String,
+        /// The attribute with the name of a user.
+        userattr: String = "cn".to_owned(),
+        /// Filter that finds a user. It can have {{.UserAttr}}, and must have {{.Username}}.
+        userfilter: String = DEFAULT_USER_FILTER.to_owned(),
+        /// If set, users are found by their userPrincipalName, USERNAME@UPNDOMAIN.
+        upndomain: String,
+        /// If true, users of upndomain are also found by their sAMAccountName.
+        enable_samaccountname_login: bool,
+        /// If true, the alias of a user is the username instead of the value of userattr.
+        username_as_alias: bool,
+        /// The entry below which groups are searched. Without it, users have no groups.
+        groupdn: String,
+        /// Filter that finds the groups of a user. It can have {{.UserDN}} and {{.Username}}.
+        groupfilter: String = DEFAULT_GROUP_FILTER.to_owned(),
+        /// The attribute of the found entries that has the names of groups, such as cn or memberOf.
+        groupattr: String = "cn".to_owned(),
+        /// If true, the search for groups is anonymous.
+        anonymous_group_search: bool,
+        /// If true, the groups are those in the attribute tokenGroups of Active Directory.
+        use_token_groups: bool,
+        /// If true, a DN is shortened to the name of its group only if it has CN in upper case.
+        use_pre111_group_cn_behavior: bool,
+        /// If true, the names below users/ and groups/ must have the case that the directory has.
+        case_sensitive_names: bool,
+        /// When searches follow aliases: never, searching, finding or always.
+        dereference_aliases: String = "never".to_owned(),
+        /// Number of groups that the directory sends at a time. 0 is no limit.
+        max_page_size: i64,
+        /// No effect. A login with an empty password always fails.
+        deny_null_bind: bool = true,
+        /// How config/rotate-root changes the password: openldap, or ad for Active Directory.
+        schema: String = "openldap".to_owned(),
+        /// URLs for config/rotate-root. The default is url.
+        rotation_url: String,
+        /// No effect. Only config/rotate-root changes the password.
+        disable_automated_rotation: bool,
+    }
 }
 
 settings! {
-    /// URLs of the servers, separated by commas. The first one that answers is used.
-    url: String = "ldap://127.0.0.1".to_owned(),
-    /// If true, connections to ldap:// URLs are encrypted with StartTLS.
-    starttls: bool = false,
-    /// Certificates of the CAs of the servers, in PEM. The default is the CAs of the system.
-    certificate: String = String::new(),
-    /// If true, the certificates of the servers are not verified.
-    insecure_tls: bool = false,
-    /// Lowest version of TLS: tls12 or tls13. Older versions are never used.
-    tls_min_version: String = "tls12".to_owned(),
-    /// Highest version of TLS: tls12 or tls13.
-    tls_max_version: String = "tls12".to_owned(),
-    /// Name of the account that searches for users and groups.
-    binddn: String = String::new(),
-    /// If true, users are found by an anonymous search unless there is a bindpass.
-    discoverdn: bool = false,
-    /// The entry below which the users are.
-    userdn: String = String::new(),
-    /// The attribute with the name of a user.
-    userattr: String = "cn".to_owned(),
-    /// Filter that finds a user. It can have {{.UserAttr}}, and must have {{.Username}}.
-    userfilter: String = DEFAULT_USER_FILTER.to_owned(),
-    /// If set, users are found by their userPrincipalName, USERNAME@UPNDOMAIN.
-    upndomain: String = String::new(),
-    /// If true, users of upndomain are also found by their sAMAccountName.
-    enable_samaccountname_login: bool = false,
-    /// If true, the alias of a user is the username instead of the value of userattr.
-    username_as_alias: bool = false,
-    /// The entry below which groups are searched. Without it, users have no groups.
-    groupdn: String = String::new(),
-    /// Filter that finds the groups of a user. It can have {{.UserDN}} and {{.Username}}.
-    groupfilter: String = DEFAULT_GROUP_FILTER.to_owned(),
-    /// The attribute of the found entries that has the names of groups, such as cn or memberOf.
-    groupattr: String = "cn".to_owned(),
-    /// If true, the search for groups is anonymous.
-    anonymous_group_search: bool = false,
-    /// If true, the groups are those in the attribute tokenGroups of Active Directory.
-    use_token_groups: bool = false,
-    /// If true, a DN is shortened to the name of its group only if it has CN in upper case.
-    use_pre111_group_cn_behavior: bool = false,
-    /// If true, the names below users/ and groups/ must have the case that the directory has.
-    case_sensitive_names: bool = false,
-    /// When searches follow aliases: never, searching, finding or always.
-    dereference_aliases: String = "never".to_owned(),
-    /// Number of groups that the directory sends at a time. 0 is no limit.
-    max_page_size: i64 = 0,
-    /// No effect. A login with an empty password always fails.
-    deny_null_bind: bool = true,
-    /// How config/rotate-root changes the password: openldap, or ad for Active Directory.
-    schema: String = "openldap".to_owned(),
-    /// URLs for config/rotate-root. The default is url.
-    rotation_url: String = String::new(),
-    /// No effect. Only config/rotate-root changes the password.
-    disable_automated_rotation: bool = false,
+    /// The stored configuration. A timeout of 0 is no limit of its own.
+    #[derive(Clone)]
+    pub struct Config from ConfigFields {
+        stored settings: Settings,
+        /// Password of binddn.
+        hidden bindpass: SecretString,
+        /// The new password of an unfinished rotation. The directory has this one or `bindpass`.
+        stored pending_bindpass: Option<SecretString>,
+        /// Certificate that is shown to the servers, in PEM.
+        hidden client_tls_cert: String,
+        /// Private key of client_tls_cert, in PEM.
+        hidden client_tls_key: SecretString,
+        /// Time after which a connection attempt ends, and the next URL is tried.
+        connection_timeout: Ttl = Ttl(30),
+        /// Time that a server has for the requests of one login. All servers together have 30 seconds.
+        request_timeout: Ttl = Ttl(90),
+        stored alias_metadata: BTreeMap<String, String>,
+        stored token: TokenParams,
+    }
 }
+record!(Config);
 
-#[derive(Default, Deserialize, JsonSchema)]
+/// Fields of Vault that must be empty.
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
-pub struct OtherFields {
-    /// Password of binddn.
-    bindpass: Option<SecretString>,
-    /// Certificate that is shown to the servers, in PEM.
-    client_tls_cert: Option<String>,
-    /// Private key of client_tls_cert, in PEM.
-    client_tls_key: Option<SecretString>,
-    /// Time after which a connection attempt ends, and the next URL is tried.
-    connection_timeout: Option<Ttl>,
-    /// Time that a server has for the requests of one login. All servers together have 30 seconds.
-    request_timeout: Option<Ttl>,
+pub struct UnsupportedFields {
     /// Not supported. New passwords have 64 random characters.
     password_policy: String,
     /// Not supported.
@@ -142,40 +129,6 @@ pub struct OtherFields {
     rotation_schedule: String,
     /// Not supported.
     rotation_window: Ttl,
-}
-
-/// The stored configuration.
-#[derive(Clone, Encode, Decode)]
-pub struct Config {
-    pub settings: Settings,
-    pub bindpass: SecretString,
-    /// The new password of an unfinished rotation. The directory has this one or `bindpass`.
-    pub pending_bindpass: Option<SecretString>,
-    client_tls_cert: String,
-    client_tls_key: SecretString,
-    /// 0 for no limit of its own.
-    pub connection_timeout_s: u64,
-    /// 0 for no limit of its own.
-    pub request_timeout_s: u64,
-    pub alias_metadata: BTreeMap<String, String>,
-    pub token: TokenParams,
-}
-record!(Config);
-
-impl Default for Config {
-    fn default() -> Self {
-        Self {
-            settings: Settings::default(),
-            bindpass: SecretString::default(),
-            pending_bindpass: None,
-            client_tls_cert: String::new(),
-            client_tls_key: SecretString::default(),
-            connection_timeout_s: 30,
-            request_timeout_s: 90,
-            alias_metadata: BTreeMap::new(),
-            token: TokenParams::default(),
-        }
-    }
 }
 
 impl Config {
@@ -331,54 +284,42 @@ pub fn servers(name: &str, urls: &str) -> Result<Vec<Server>, ApiError> {
 
 pub fn read(_: &EngineRequest<'_>, _: NoFields, view: &mut MountView) -> HandlerResult {
     let config = Config::load(view)?;
-    let mut data = config.settings.into_json();
-    data.extend(json::object([
-        ("alias_metadata", serde_json::json!(config.alias_metadata)),
-        ("connection_timeout", config.connection_timeout_s.into()),
-        ("request_timeout", config.request_timeout_s.into()),
-        ("password_policy", "".into()),
-        ("rotation_period", 0.into()),
-        ("rotation_policy", "".into()),
-        ("rotation_schedule", "".into()),
-        ("rotation_window", 0.into()),
-    ]));
+    let mut data = config.settings.to_json();
+    data.extend(config.to_json());
+    data.extend(into_object(json!(UnsupportedFields::default())));
+    data.insert("alias_metadata".to_owned(), json!(config.alias_metadata));
     config.token.add_to(&mut data);
     Ok(ResponseBody::data(data))
 }
 
 pub fn write(
     _: &EngineRequest<'_>,
-    (settings, other, mut token): (SettingFields, OtherFields, TokenFields),
+    (mut settings, mut fields, unsupported, mut token): (
+        SettingFields,
+        ConfigFields,
+        UnsupportedFields,
+        TokenFields,
+    ),
     view: &mut MountView,
 ) -> HandlerResult {
-    for (name, is_set) in [
-        ("password_policy", !other.password_policy.is_empty()),
-        ("rotation_period", other.rotation_period.0 > 0),
-        ("rotation_policy", !other.rotation_policy.is_empty()),
-        ("rotation_schedule", !other.rotation_schedule.is_empty()),
-        ("rotation_window", other.rotation_window.0 > 0),
-    ] {
-        if is_set {
-            return Err(ApiError::invalid(format!(
-                "{name} is not supported: config/rotate-root sets a password of 64 random characters when you call it"
-            )));
-        }
+    if let Some((name, _)) =
+        into_object(json!(unsupported)).iter().find(|(_, value)| **value != "" && **value != 0)
+    {
+        return Err(ApiError::invalid(format!(
+            "{name} is not supported: config/rotate-root sets a password of 64 random characters when you call it"
+        )));
     }
     let mut config = Config::load(view)?;
     let is_other_account = settings.binddn.as_ref().is_some_and(|dn| *dn != config.settings.binddn)
-        || other.bindpass.as_ref().is_some_and(|sent| !sent.ct_eq(config.bindpass.expose()));
+        || fields.bindpass.as_ref().is_some_and(|sent| !sent.ct_eq(config.bindpass.expose()));
     if is_other_account {
         config.pending_bindpass = None;
     }
-    config.settings.change(settings);
+    config.merge(&mut fields);
+    config.settings.merge(&mut settings);
     config.settings.normalize();
     config.alias_metadata = token.alias_metadata.take().map_or(config.alias_metadata, |pairs| pairs.0);
     config.token.change(token)?;
-    config.bindpass = other.bindpass.unwrap_or(config.bindpass);
-    config.client_tls_cert = other.client_tls_cert.unwrap_or(config.client_tls_cert);
-    config.client_tls_key = other.client_tls_key.unwrap_or(config.client_tls_key);
-    config.connection_timeout_s = other.connection_timeout.map_or(config.connection_timeout_s, |ttl| ttl.0);
-    config.request_timeout_s = other.request_timeout.map_or(config.request_timeout_s, |ttl| ttl.0);
     config.check()?;
     view.put(&PATH, &config)?;
     Ok(ResponseBody::NoContent)

@@ -126,11 +126,11 @@ impl Directory {
             }
             false => ("url", None),
         };
-        let mut connection = timeout(limit(config.connection_timeout_s), Connection::open(server, tls))
+        let mut connection = timeout(limit(config.connection_timeout.0), Connection::open(server, tls))
             .await
             .map_err(|_| Unavailable::new("connection_timeout", "no connection in time"))?
             .map_err(|error| Unavailable::new(check, error))?;
-        let answer = timeout(limit(config.request_timeout_s), question.ask(config, &mut connection))
+        let answer = timeout(limit(config.request_timeout.0), question.ask(config, &mut connection))
             .await
             .map_err(|_| Unavailable::new("request_timeout", "no answer in time"))?;
         connection.close().await;

@@ -11,12 +11,12 @@ use std::sync::LazyLock;
 use bincode::{Decode, Encode};
 use schemars::JsonSchema;
 use serde::Deserialize;
-use serde_json::Map;
+use serde_json::{Map, Value};
 
 use crate::{
     framework::{
-        Access, AuthMethod, Description, Engine, EngineRequest, Login, LoginLog, MountView, TokenFields,
-        TokenParams, list_response,
+        Access, AuthMethod, Description, Engine, EngineRequest, Login, LoginLog, MountView, NamedRecord,
+        TokenFields, TokenParams,
         lockout::{self, FailedLogins},
         login_response, reads, route, writes,
     },
@@ -45,16 +45,17 @@ static DESCRIPTION: LazyLock<Description> = LazyLock::new(|| Description {
     help: "People log in with a username and a password.",
     routes: vec![
         route("login/{username}", &[Update], Access::Login, writes(login)).prepare(check_password),
-        route("users", &[List], Access::Token, reads(list_users)),
+        route("users", &[List], Access::Token, reads(User::list)),
         route("users/{username}", &[Read], Access::Token, reads(read_user)),
         route("users/{username}", &[Update], Access::Token, writes(write_user))
             .prepare(hash_password)
-            .exists(exists),
+            .exists(User::exists),
         route("users/{username}", &[Delete], Access::Token, writes(delete_user)),
         route("users/{username}/password", &[Update], Access::Token, writes(write_password))
             .prepare(hash_password)
-            .exists(exists),
-        route("users/{username}/policies", &[Update], Access::Token, writes(write_policies)).exists(exists),
+            .exists(User::exists),
+        route("users/{username}/policies", &[Update], Access::Token, writes(write_policies))
+            .exists(User::exists),
     ],
 });
 
@@ -107,7 +108,7 @@ impl AuthMethod for Userpass {
         view: &mut MountView,
     ) -> Result<TokenRecord, ApiError> {
         let name = token.meta.get("username").map(String::as_str).unwrap_or_default();
-        match view.get::<User>(&["user", name])? {
+        match User::load(name, view)? {
             Some(user) => user.token.renewed_with_same_policies(token),
             None => Err(ApiError::invalid("the user of this token does not exist any more")),
         }
@@ -126,6 +127,16 @@ struct User {
 }
 record!(User);
 
+impl NamedRecord for User {
+    const FOLDER: &'static [&'static str] = &["user"];
+
+    fn show(&self, _: &mut MountView) -> Result<Map<String, Value>, ApiError> {
+        let mut data = Map::new();
+        self.token.add_to(&mut data);
+        Ok(data)
+    }
+}
+
 /// Converts a username to its stored form: lower case, with single spaces.
 ///
 /// So all notations of a name share one count of failed logins. `None` if the name has only spaces.
@@ -143,17 +154,13 @@ fn username<'a>(request: &EngineRequest<'a>) -> Result<&'a str, ApiError> {
     }
 }
 
-fn exists(request: &EngineRequest<'_>, view: &mut MountView) -> Result<bool, ApiError> {
-    Ok(view.get::<User>(&["user", request.param("username")])?.is_some())
-}
-
 /// Writes or deletes a user, and keeps the count of bcrypt hashes.
 fn store_user(name: &str, user: Option<&User>, view: &mut MountView) -> Result<(), ApiError> {
     let cost = |user: Option<&User>| user.and_then(|user| password::bcrypt_cost(user.hash.expose()));
-    let old = view.get::<User>(&["user", name])?;
+    let old = User::load(name, view)?;
     bcrypt_users::change(cost(old.as_ref()), cost(user), view)?;
     match user {
-        Some(user) => view.put(&["user", name], user),
+        Some(user) => user.save(name, view),
         None => view.delete(&["user", name]),
     }
 }
@@ -164,7 +171,7 @@ fn check_password(
     fields: LoginFields,
     view: &mut MountView,
 ) -> Result<Preparation, ApiError> {
-    let user = view.get::<User>(&["user", username(request)?])?;
+    let user = User::load(username(request)?, view)?;
     let password = fields.password.filter(|password| !password.is_empty());
     let password = password.ok_or_else(|| ApiError::invalid("missing password"))?;
     let highest_cost = bcrypt_users::highest_cost(view)?;
@@ -176,7 +183,7 @@ fn check_password(
 fn login(request: &EngineRequest<'_>, _: LoginFields, view: &mut MountView) -> HandlerResult {
     let name = username(request)?;
     let password::Checked { matches: password_matches, new_hash } = view.prepared()?;
-    let user = view.get::<User>(&["user", name])?;
+    let user = User::load(name, view)?;
     let failed_logins = FailedLogins::load(name, user.is_some(), request.lockout, view)?;
     // An unknown user, a user who is locked out and a wrong password get the same response after
     // the same work. Otherwise the response would reveal which users exist, or that a password is
@@ -243,15 +250,9 @@ fn hash_password(
     Ok(Preparation::new(async { Ok(hash) }))
 }
 
-fn list_users(request: &EngineRequest<'_>, _: NoFields, view: &mut MountView) -> HandlerResult {
-    list_response(view.list_page(&["user"], &request.original.page()?)?)
-}
-
 fn read_user(request: &EngineRequest<'_>, _: NoFields, view: &mut MountView) -> HandlerResult {
-    let user = view.get::<User>(&["user", username(request)?])?.ok_or(ApiError::NotFound)?;
-    let mut data = Map::new();
-    user.token.add_to(&mut data);
-    Ok(ResponseBody::data(data))
+    username(request)?;
+    User::read(request, NoFields, view)
 }
 
 fn write_user(
@@ -261,7 +262,7 @@ fn write_user(
 ) -> HandlerResult {
     let name = username(request)?;
     let hash: Option<SecretString> = view.prepared()?;
-    let mut user = match (view.get::<User>(&["user", name])?, hash) {
+    let mut user = match (User::load(name, view)?, hash) {
         (Some(user), None) => user,
         (Some(user), Some(hash)) => User { hash, ..user },
         (None, Some(hash)) => User { hash, token: TokenParams::default() },
@@ -274,7 +275,7 @@ fn write_user(
 
 fn delete_user(request: &EngineRequest<'_>, _: NoFields, view: &mut MountView) -> HandlerResult {
     let name = username(request)?;
-    if view.get::<User>(&["user", name])?.is_some() {
+    if User::load(name, view)?.is_some() {
         store_user(name, None, view)?;
         lockout::unlock(name, view)?;
     }
@@ -282,7 +283,7 @@ fn delete_user(request: &EngineRequest<'_>, _: NoFields, view: &mut MountView) -
 }
 
 fn existing_user(request: &EngineRequest<'_>, view: &mut MountView) -> Result<User, ApiError> {
-    let user = view.get::<User>(&["user", username(request)?])?;
+    let user = User::load(username(request)?, view)?;
     user.ok_or_else(|| ApiError::invalid("username does not exist"))
 }
 

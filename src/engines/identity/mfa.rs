@@ -9,12 +9,13 @@ use serde_json::{Map, Value, json};
 use super::respond;
 use crate::{
     framework::{Access, Also, EngineRequest, EngineRoute, MountView, mfa, reads, route, writes},
-    identity::{Enforcement, MfaConfig, MfaMethod, TotpSecret, TotpSettings},
+    identity::{Enforcement, EnforcementFields, MfaConfig, MfaMethod, TotpSecret, TotpSettings},
     logical::{
         ApiError, HandlerResult,
         Operation::{Delete, List, Read, Update},
         ResponseBody,
         fields::{AnyFields, NoFields, Ttl},
+        json::into_object,
         uuid,
     },
     secret::SecretString,
@@ -101,21 +102,6 @@ struct EnrollFields {
     mfa_request_id: SecretString,
     /// Id of the MFA method.
     mfa_method_id: String,
-}
-
-#[derive(Default, Deserialize, JsonSchema)]
-#[serde(default)]
-struct EnforcementFields {
-    /// Ids of MFA methods. A login needs a code of one of them.
-    mfa_method_ids: Vec<String>,
-    /// Accessors of the auth mounts whose logins need a code.
-    auth_method_accessors: Option<Vec<String>>,
-    /// Types of the auth methods whose logins need a code.
-    auth_method_types: Option<Vec<String>>,
-    /// Ids of the groups whose members need a code.
-    identity_group_ids: Option<Vec<String>>,
-    /// Ids of the entities that need a code.
-    identity_entity_ids: Option<Vec<String>>,
 }
 
 fn require(holds: bool, otherwise: &str) -> Result<(), ApiError> {
@@ -251,7 +237,7 @@ fn save_method(id: &str, fields: MethodFields, view: &mut MountView) -> HandlerR
 
 fn delete_method(request: &EngineRequest<'_>, _: NoFields, view: &mut MountView) -> HandlerResult {
     let (id, mut config) = (request.param("method_id").to_owned(), load_config(view)?);
-    if let Some(rule) = config.enforcements.values().find(|rule| rule.method_ids.contains(&id)) {
+    if let Some(rule) = config.enforcements.values().find(|rule| rule.mfa_method_ids.contains(&id)) {
         // The status and the text are Vault's.
         return Err(ApiError::Internal(format!(
             "1 error occurred:\n\t* methodID is still used by an enforcement configuration with ID: {}\n\n",
@@ -316,12 +302,10 @@ fn self_enroll(request: &EngineRequest<'_>, fields: EnrollFields, view: &mut Mou
 }
 
 fn enforcement_json(name: &str, rule: &Enforcement) -> Value {
-    json!({
-        "id": rule.id, "name": name, "mfa_method_ids": rule.method_ids,
-        "auth_method_accessors": rule.accessors, "auth_method_types": rule.types,
-        "identity_group_ids": rule.group_ids, "identity_entity_ids": rule.entity_ids,
-        "namespace_id": "root", "namespace_path": "",
-    })
+    let mut data =
+        into_object(json!({ "id": rule.id, "name": name, "namespace_id": "root", "namespace_path": "" }));
+    data.extend(rule.to_json());
+    data.into()
 }
 
 fn list_enforcements(_: &EngineRequest<'_>, _: NoFields, view: &mut MountView) -> HandlerResult {
@@ -335,13 +319,14 @@ fn read_enforcement(request: &EngineRequest<'_>, _: NoFields, view: &mut MountVi
 
 fn write_enforcement(
     request: &EngineRequest<'_>,
-    sent: EnforcementFields,
+    mut sent: EnforcementFields,
     view: &mut MountView,
 ) -> HandlerResult {
     let (name, mut config, mounts) = (request.param("name"), load_config(view)?, view.mounts()?);
     require(name.len() <= MAX_NAME_BYTES, "the name must have at most 256 bytes")?;
-    require(!sent.mfa_method_ids.is_empty(), "missing method ids")?;
-    let exist = sent.mfa_method_ids.iter().all(|id| config.methods.contains_key(id));
+    let method_ids = sent.mfa_method_ids.as_deref().unwrap_or_default();
+    require(!method_ids.is_empty(), "missing method ids")?;
+    let exist = method_ids.iter().all(|id| config.methods.contains_key(id));
     require(exist, "one of the provided method ids doesn't exist")?;
     // The mount `token/` has no logins, so an enforcement for it would have no effect.
     let with_logins = || mounts.auth_methods().filter(|mount| mount.type_name != "token");
@@ -365,18 +350,16 @@ fn write_enforcement(
         }
         Ok::<(), ApiError>(())
     })?;
-    let old = config.enforcements.remove(name);
-    let old = old.unwrap_or_else(|| Enforcement { id: uuid::random(), ..Enforcement::default() });
-    let rule = Enforcement {
-        id: old.id,
-        method_ids: sent.mfa_method_ids,
-        accessors: sent.auth_method_accessors.unwrap_or(old.accessors),
-        types: sent.auth_method_types.unwrap_or(old.types),
-        group_ids: sent.identity_group_ids.unwrap_or(old.group_ids),
-        entity_ids: sent.identity_entity_ids.unwrap_or(old.entity_ids),
-    };
+    let mut rule = config.enforcements.remove(name).unwrap_or_default();
+    rule.merge(&mut sent);
+    let targets = [
+        &rule.auth_method_accessors,
+        &rule.auth_method_types,
+        &rule.identity_group_ids,
+        &rule.identity_entity_ids,
+    ];
     require(
-        [&rule.accessors, &rule.types, &rule.group_ids, &rule.entity_ids].iter().any(|list| !list.is_empty()),
+        targets.iter().any(|list| !list.is_empty()),
         "One of auth_method_accessors, auth_method_types, identity_group_ids, identity_entity_ids must be specified",
     )?;
     config.enforcements.insert(name.to_owned(), rule);

@@ -9,6 +9,7 @@
 //! - A field is required unless it is an `Option`, or the struct has `#[serde(default)]`.
 //! - A tuple of structs has the fields of all of them. Use it instead of `#[serde(flatten)]`.
 //! - A field with two names is two fields. Policies have to know such names: see `policy::param`.
+//! - A role or a configuration gets its struct from [`settings`](super::settings).
 
 mod list;
 mod weak;
@@ -18,8 +19,9 @@ mod tests;
 
 use std::{borrow::Cow, collections::BTreeMap};
 
+use bincode::{Decode, Encode};
 use schemars::{JsonSchema, Schema, SchemaGenerator};
-use serde::{Deserialize, Deserializer, de::DeserializeOwned};
+use serde::{Deserialize, Deserializer, Serialize, de::DeserializeOwned};
 use serde_json::{Map, Value};
 
 pub use self::{
@@ -67,19 +69,26 @@ pub struct NoFields;
 pub struct AnyFields;
 
 /// A duration in seconds, which can be negative. Clients send `90` or `"1h30m"`.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize, JsonSchema)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode, Serialize, Deserialize, JsonSchema)]
 #[schemars(description = "", with = "DurationText")]
 pub struct Seconds(pub i64);
 
 /// A duration in seconds that is not negative. Clients send `90` or `"1h30m"`.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize, JsonSchema)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode, Serialize, Deserialize, JsonSchema)]
 #[schemars(description = "", with = "DurationText")]
 pub struct Ttl(pub u64);
 
 /// Names with values. Clients send an object, `"key=value"`, or a list of such strings.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize, JsonSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode, Serialize, Deserialize, JsonSchema)]
 #[schemars(description = "")]
 pub struct Pairs(pub BTreeMap<String, String>);
+
+impl Pairs {
+    /// Whether there are no pairs.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
 
 /// A field for which `null` means "reset", as in a JSON merge patch. It needs `#[serde(default)]`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

@@ -123,8 +123,9 @@ fn tidy(_: &Call<'_>, _: NoFields, _: &mut Transaction) -> HandlerResult {
 
 fn read_role(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> HandlerResult {
     let name = role_name(call)?;
-    let role = TokenRole::load(name, txn)?.ok_or(ApiError::NotFound)?;
-    Ok(ResponseBody::data(role.to_json(name)))
+    let mut data = TokenRole::load(name, txn)?.ok_or(ApiError::NotFound)?.to_json();
+    data.insert("name".to_owned(), name.into());
+    Ok(ResponseBody::data(data))
 }
 
 fn write_role(call: &Call<'_>, fields: RoleFields, txn: &mut Transaction) -> HandlerResult {

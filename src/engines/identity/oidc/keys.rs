@@ -14,13 +14,14 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::json;
 
-use super::{OIDC, raw, respond};
+use super::{OIDC, raw};
 use crate::{
     framework::{EngineRequest, MountView},
     logical::{
         ApiError, HandlerResult, ResponseBody,
         fields::{NoFields, Ttl},
         record::record,
+        settings::settings,
     },
     secret::wiping_stack,
     state::{Cacheable, CpuQueue, Preparation},
@@ -35,13 +36,20 @@ pub const DAY_S: u64 = 86_400;
 /// Limit of retired versions. At this number, a key refuses manual rotations.
 const MAX_RETIRED: usize = 100;
 
-/// The settings of a key that clients can change.
-#[derive(Clone, Encode, Decode)]
-pub struct Settings {
-    pub algorithm: JwtAlgorithm,
-    rotation_period_s: u64,
-    pub verification_ttl_s: u64,
-    pub allowed_client_ids: Vec<String>,
+settings! {
+    /// The settings of a key that clients can change.
+    #[derive(Clone)]
+    pub struct Settings from KeyFields {
+        /// RS256 (the default), RS384, RS512, ES256, ES384, ES512 or EdDSA. A change rotates the key.
+        sent algorithm: String => |key| Some(key.algorithm.name()),
+        stored algorithm: JwtAlgorithm = JwtAlgorithm::Rs256,
+        /// Time between rotations, at least one minute. The default is 24 hours.
+        rotation_period: Ttl = Ttl(DAY_S),
+        /// How long a public key stays published after a rotation. The default is 24 hours.
+        verification_ttl: Ttl = Ttl(DAY_S),
+        /// Client ids of the roles that may use the key, or "*" for all.
+        allowed_client_ids: Vec<String>,
+    }
 }
 
 /// The record of a named key.
@@ -69,18 +77,6 @@ struct Retired {
 pub struct CachedKey {
     pub key: NamedKey,
     signer: OnceLock<Version>,
-}
-
-#[derive(Deserialize, JsonSchema)]
-pub struct KeyFields {
-    /// RS256 (the default), RS384, RS512, ES256, ES384, ES512 or EdDSA. A change rotates the key.
-    algorithm: Option<String>,
-    /// Time between rotations, at least one minute. The default is 24 hours.
-    rotation_period: Option<Ttl>,
-    /// How long a public key stays published after a rotation. The default is 24 hours.
-    verification_ttl: Option<Ttl>,
-    /// Client ids of the roles that may use the key, or "*" for all.
-    allowed_client_ids: Option<Vec<String>>,
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -116,29 +112,23 @@ impl Settings {
     /// The settings of a key that has no record.
     fn initial(name: &str) -> Self {
         Self {
-            algorithm: JwtAlgorithm::Rs256,
-            rotation_period_s: DAY_S,
-            verification_ttl_s: DAY_S,
             allowed_client_ids: Vec::from_iter((name == DEFAULT).then(|| "*".to_owned())),
+            ..Self::default()
         }
     }
 
-    fn change(&mut self, fields: KeyFields) -> Result<(), ApiError> {
-        self.rotation_period_s = fields.rotation_period.map_or(self.rotation_period_s, |ttl| ttl.0);
-        self.verification_ttl_s = fields.verification_ttl.map_or(self.verification_ttl_s, |ttl| ttl.0);
-        if self.rotation_period_s < 60 {
+    fn change(&mut self, mut fields: KeyFields) -> Result<(), ApiError> {
+        self.merge(&mut fields);
+        if self.rotation_period.0 < 60 {
             return Err(ApiError::invalid("rotation_period must be at least one minute"));
         }
-        if self.verification_ttl_s > self.rotation_period_s.saturating_mul(10) {
+        if self.verification_ttl.0 > self.rotation_period.0.saturating_mul(10) {
             return Err(ApiError::invalid("verification_ttl cannot be longer than 10x rotation_period"));
         }
         if let Some(name) = fields.algorithm {
             let found = JwtAlgorithm::ALL.into_iter().find(|algorithm| algorithm.name() == name);
             self.algorithm = found
                 .ok_or_else(|| ApiError::invalid(format!("unknown signing algorithm \"{name:.32}\"")))?;
-        }
-        if let Some(ids) = fields.allowed_client_ids {
-            self.allowed_client_ids = ids;
         }
         Ok(())
     }
@@ -179,7 +169,7 @@ impl NamedKey {
     }
 
     fn next_rotation_ms(&self) -> u64 {
-        self.rotated_ms.saturating_add(self.settings.rotation_period_s.saturating_mul(1_000))
+        self.rotated_ms.saturating_add(self.settings.rotation_period.0.saturating_mul(1_000))
     }
 
     /// Replaces the current and the next version. The old current one stays published for `ttl_s`.
@@ -279,12 +269,7 @@ pub fn read(request: &EngineRequest<'_>, _: NoFields, view: &mut MountView) -> H
         (None, DEFAULT) => Settings::initial(DEFAULT),
         (None, _) => return Err(ApiError::NotFound),
     };
-    respond(json!({
-        "algorithm": settings.algorithm.name(),
-        "allowed_client_ids": settings.allowed_client_ids,
-        "rotation_period": settings.rotation_period_s,
-        "verification_ttl": settings.verification_ttl_s,
-    }))
+    Ok(ResponseBody::data(settings.to_json()))
 }
 
 pub fn write(request: &EngineRequest<'_>, fields: KeyFields, view: &mut MountView) -> HandlerResult {
@@ -296,17 +281,17 @@ pub fn write(request: &EngineRequest<'_>, fields: KeyFields, view: &mut MountVie
         NamedKey::generate(name, settings, client, view)?.save(name, view)?;
         return Ok(ResponseBody::NoContent);
     };
-    if key.roles.values().any(|ttl_s| *ttl_s > settings.verification_ttl_s) {
+    if key.roles.values().any(|ttl_s| *ttl_s > settings.verification_ttl.0) {
         return Err(ApiError::invalid(format!(
             "unable to update key \"{name}\" because it is currently referenced by one or more roles with a \
              token ttl greater than {} seconds",
-            settings.verification_ttl_s
+            settings.verification_ttl.0
         )));
     }
     if settings.algorithm != key.settings.algorithm {
         key.check_room(view.now_ms())?;
         let versions = generate(name, settings.algorithm, client, view)?;
-        key.replace_versions(versions, key.settings.verification_ttl_s, view.now_ms());
+        key.replace_versions(versions, key.settings.verification_ttl.0, view.now_ms());
         report_rotation(name, "request", view);
     }
     key.settings = settings;
@@ -318,7 +303,7 @@ pub fn rotate(request: &EngineRequest<'_>, fields: RotateFields, view: &mut Moun
     let (name, client) = (request.param("name"), request.original.client_address.as_str());
     match view.get::<NamedKey>(&[OIDC, KEYS, name])? {
         Some(key) => {
-            let ttl_s = fields.verification_ttl.map_or(key.settings.verification_ttl_s, |ttl| ttl.0);
+            let ttl_s = fields.verification_ttl.map_or(key.settings.verification_ttl.0, |ttl| ttl.0);
             if ttl_s > 0 {
                 key.check_room(view.now_ms())?;
             }
@@ -337,7 +322,7 @@ pub fn rotate_when_due(name: &str, view: &mut MountView) -> Result<(), ApiError>
     if key.next_rotation_ms() > view.now_ms() {
         return view.schedule(key.next_rotation_ms(), &[OIDC, KEYS, name]);
     }
-    let ttl_s = key.settings.verification_ttl_s;
+    let ttl_s = key.settings.verification_ttl.0;
     key.rotate(name, ttl_s, ("schedule", ""), view)
 }
 

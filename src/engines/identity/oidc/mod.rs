@@ -17,9 +17,10 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+use self::roles::Role;
 use super::respond;
 use crate::{
-    framework::{Access, EngineRequest, EngineRoute, MountView, list_response, reads, route, writes},
+    framework::{Access, EngineRequest, EngineRoute, MountView, NamedRecord, reads, route, writes},
     logical::{
         ApiError, HandlerResult,
         Operation::{Delete, List, Read, Update},
@@ -36,11 +37,6 @@ const CONFIG: [&str; 2] = [OIDC, "config"];
 const PROVIDER_PATHS: [&str; 4] = ["oidc/provider/*", "oidc/client/*", "oidc/scope/*", "oidc/assignment/*"];
 
 pub(super) fn routes() -> Vec<EngineRoute> {
-    let list = |folder: &'static str| {
-        reads(move |request, NoFields, view| {
-            list_response(view.list_page(&[OIDC, folder], &request.original.page()?)?)
-        })
-    };
     let mut routes = vec![
         route("oidc/config", &[Read], Access::Token, reads(read_config)),
         route("oidc/config", &[Update], Access::Token, writes(write_config)),
@@ -49,9 +45,9 @@ pub(super) fn routes() -> Vec<EngineRoute> {
         route("oidc/key/{name}", &[Update], Access::Token, writes(keys::write)).exists(keys::exists),
         route("oidc/key/{name}", &[Delete], Access::Token, writes(keys::delete)),
         route("oidc/key/{name}/rotate", &[Update], Access::Token, writes(keys::rotate)),
-        route("oidc/role", &[List], Access::Token, list(roles::ROLES)),
-        route("oidc/role/{name}", &[Read], Access::Token, reads(roles::read)),
-        route("oidc/role/{name}", &[Update], Access::Token, writes(roles::write)).exists(roles::exists),
+        route("oidc/role", &[List], Access::Token, reads(Role::list)),
+        route("oidc/role/{name}", &[Read], Access::Token, reads(Role::read)),
+        route("oidc/role/{name}", &[Update], Access::Token, writes(roles::write)).exists(Role::exists),
         route("oidc/role/{name}", &[Delete], Access::Token, writes(roles::delete)),
         route("oidc/token/{name}", &[Read], Access::Token, reads(tokens::issue)),
         route("oidc/introspect", &[Update], Access::Token, reads(tokens::introspect)),

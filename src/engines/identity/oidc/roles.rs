@@ -1,76 +1,57 @@
 //! Roles: the key, the audience, the lifetime and the claims of identity tokens.
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use bincode::{Decode, Encode};
-use schemars::JsonSchema;
-use serde::Deserialize;
-use serde_json::json;
+use serde_json::{Map, Value};
 
 use super::{
     OIDC,
     keys::{DAY_S, NamedKey},
-    respond, store_issuer, template,
+    store_issuer, template,
 };
 use crate::{
-    framework::{EngineRequest, MountView},
+    framework::{EngineRequest, MountView, NamedRecord},
     logical::{
         ApiError, HandlerResult, ResponseBody,
         fields::{NoFields, Ttl},
         record::record,
+        settings::settings,
     },
     token::random_base62,
 };
 
 /// The folder of the roles.
-pub const ROLES: &str = "role";
+const ROLES: &str = "role";
 
-/// The record of a role. The record of its key also lists the role's name and `ttl_s`.
-#[derive(Default, Encode, Decode)]
-pub struct Role {
-    pub key: String,
-    pub template: String,
-    pub ttl_s: u64,
-    pub client_id: String,
+settings! {
+    /// The record of a role. The record of its key also lists the role's name and `ttl`.
+    pub struct Role from RoleFields {
+        /// Name of the key that signs the tokens. A new role needs it.
+        key: String,
+        /// More claims: a JSON object with values such as {{identity.entity.name}}. It can be in base64.
+        template: String,
+        /// Lifetime of the tokens, at most the verification_ttl of the key. The default is 24 hours.
+        ttl: Ttl = Ttl(DAY_S),
+        /// The audience of the tokens. The default is a random text.
+        client_id: String,
+    }
 }
 record!(Role);
 
-#[derive(Deserialize, JsonSchema)]
-pub struct RoleFields {
-    /// Name of the key that signs the tokens. A new role needs it.
-    key: Option<String>,
-    /// More claims: a JSON object with values such as {{identity.entity.name}}. It can be in base64.
-    template: Option<String>,
-    /// Lifetime of the tokens, at most the verification_ttl of the key. The default is 24 hours.
-    ttl: Option<Ttl>,
-    /// The audience of the tokens. The default is a random text.
-    client_id: Option<String>,
+impl NamedRecord for Role {
+    const FOLDER: &'static [&'static str] = &[OIDC, ROLES];
+
+    fn show(&self, _: &mut MountView) -> Result<Map<String, Value>, ApiError> {
+        Ok(self.to_json())
+    }
 }
 
-/// Returns a role.
-pub fn find(name: &str, view: &mut MountView) -> Result<Option<Role>, ApiError> {
-    view.get(&[OIDC, ROLES, name])
-}
-
-pub fn exists(request: &EngineRequest<'_>, view: &mut MountView) -> Result<bool, ApiError> {
-    Ok(find(request.param("name"), view)?.is_some())
-}
-
-pub fn read(request: &EngineRequest<'_>, _: NoFields, view: &mut MountView) -> HandlerResult {
-    let Role { key, template, ttl_s, client_id } =
-        find(request.param("name"), view)?.ok_or(ApiError::NotFound)?;
-    respond(json!({ "client_id": client_id, "key": key, "template": template, "ttl": ttl_s }))
-}
-
-pub fn write(request: &EngineRequest<'_>, fields: RoleFields, view: &mut MountView) -> HandlerResult {
+pub fn write(request: &EngineRequest<'_>, mut fields: RoleFields, view: &mut MountView) -> HandlerResult {
     let name = request.param("name");
-    let old = find(name, view)?.unwrap_or_else(|| Role { ttl_s: DAY_S, ..Role::default() });
+    let mut role = Role::load(name, view)?.unwrap_or_default();
+    let old_key = role.key.clone();
     let decoded = |text: &str| String::from_utf8(STANDARD.decode(text).ok()?).ok();
-    let mut role = Role {
-        key: fields.key.unwrap_or_else(|| old.key.clone()),
-        template: fields.template.map_or(old.template, |text| decoded(&text).unwrap_or(text)),
-        ttl_s: fields.ttl.map_or(old.ttl_s, |ttl| ttl.0),
-        client_id: fields.client_id.unwrap_or(old.client_id),
-    };
+    fields.template = fields.template.map(|text| decoded(&text).unwrap_or(text));
+    role.merge(&mut fields);
     if role.key.is_empty() {
         return Err(ApiError::invalid("the key parameter is required"));
     }
@@ -80,25 +61,25 @@ pub fn write(request: &EngineRequest<'_>, fields: RoleFields, view: &mut MountVi
     }
     let key = NamedKey::load(&role.key, &request.original.client_address, view)?;
     let mut key = key.ok_or_else(|| ApiError::invalid(format!("cannot find key \"{:.128}\"", role.key)))?;
-    if role.ttl_s > key.settings.verification_ttl_s {
+    if role.ttl.0 > key.settings.verification_ttl.0 {
         return Err(ApiError::invalid(
             "a role's token ttl cannot be longer than the verification_ttl of the key it references",
         ));
     }
-    if key.roles.insert(name.to_owned(), role.ttl_s) != Some(role.ttl_s) {
+    if key.roles.insert(name.to_owned(), role.ttl.0) != Some(role.ttl.0) {
         key.save(&role.key, view)?;
     }
-    if !old.key.is_empty() && old.key != role.key {
-        release_key(&old.key, name, view)?;
+    if !old_key.is_empty() && old_key != role.key {
+        release_key(&old_key, name, view)?;
     }
     store_issuer(request, view)?;
-    view.put(&[OIDC, ROLES, name], &role)?;
+    role.save(name, view)?;
     Ok(ResponseBody::NoContent)
 }
 
 pub fn delete(request: &EngineRequest<'_>, _: NoFields, view: &mut MountView) -> HandlerResult {
     let name = request.param("name");
-    if let Some(role) = find(name, view)? {
+    if let Some(role) = Role::load(name, view)? {
         release_key(&role.key, name, view)?;
         view.delete(&[OIDC, ROLES, name])?;
     }

@@ -6,9 +6,9 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::{issuer, keys, raw, respond, roles, template};
+use super::{issuer, keys, raw, respond, roles::Role, template};
 use crate::{
-    framework::{EngineRequest, MountView},
+    framework::{EngineRequest, MountView, NamedRecord},
     logical::{
         ApiError, HandlerResult,
         fields::NoFields,
@@ -36,7 +36,7 @@ pub fn issue(request: &EngineRequest<'_>, _: NoFields, view: &mut MountView) -> 
 fn signing(request: &EngineRequest<'_>, view: &mut MountView) -> Result<Preparation, ApiError> {
     let name = request.param("name");
     let role =
-        roles::find(name, view)?.ok_or_else(|| ApiError::invalid(format!("role \"{name}\" not found")))?;
+        Role::load(name, view)?.ok_or_else(|| ApiError::invalid(format!("role \"{name}\" not found")))?;
     let cached = keys::find(&role.key, view)?;
     let cached = cached.ok_or_else(|| ApiError::invalid(format!("key \"{}\" not found", role.key)))?;
     if !cached.key.settings.allowed_client_ids.iter().any(|id| id == "*" || *id == role.client_id) {
@@ -58,13 +58,13 @@ fn signing(request: &EngineRequest<'_>, view: &mut MountView) -> Result<Preparat
         "sub": identity.entity.id,
         "aud": role.client_id,
         "iat": now_s,
-        "exp": now_s.saturating_add(role.ttl_s),
+        "exp": now_s.saturating_add(role.ttl.0),
         "namespace": "root",
     })));
     let sign = move || -> HandlerResult {
         let token = cached.key.settings.algorithm.sign(cached.signer()?, &claims.into())?;
         metrics::counter!("keystead_identity_tokens_total").increment(1);
-        respond(json!({ "client_id": role.client_id, "token": token, "ttl": role.ttl_s }))
+        respond(json!({ "client_id": role.client_id, "token": token, "ttl": role.ttl.0 }))
     };
     Ok(Preparation::on_cpu(CpuQueue::KeyOperations, &request.original.client_address, move || {
         wiping_stack::<SLOW_STACK_BYTES, _>(sign)
