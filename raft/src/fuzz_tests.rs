@@ -123,8 +123,8 @@ fn write_frame(out: &mut Vec<u8>, frame: &Frame) {
 
 fn hello() -> Bytes {
     codec::encode(&Hello {
-        feature_level: 1,
-        oldest_level: 1,
+        feature_level: 4,
+        oldest_level: 4,
         version: "1.0.0".into(),
         epoch: 2,
         node_id: "n1".into(),

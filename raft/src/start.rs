@@ -56,7 +56,7 @@ use crate::{
     },
     timeouts::Timeouts,
     transport::{
-        handshake::LocalNode,
+        handshake::{LocalNode, OLDEST_LEVEL},
         incoming::Connections,
         network::{AnnouncedCommit, NetworkFactory},
         peers::Peers,
@@ -119,6 +119,11 @@ pub enum StartError {
         /// Feature level of the cluster.
         cluster: u32,
     },
+    /// The cluster has a feature level that this release does not support.
+    #[error(
+        "the cluster of this node is at feature level {0}, and this release reads only level {OLDEST_LEVEL} or above: start the node with the release that wrote its data"
+    )]
+    TooNew(u32),
     /// openraft did not start.
     #[error("replication cannot start: {0}")]
     Raft(String),
@@ -234,6 +239,9 @@ fn open_directory(
     if let Some(known) = stored.or_else(|| config.directory.clone()) {
         if known.feature_level > config.feature_level {
             return Err(StartError::TooOld { level: config.feature_level, cluster: known.feature_level });
+        }
+        if (1..OLDEST_LEVEL).contains(&known.feature_level) {
+            return Err(StartError::TooNew(known.feature_level));
         }
         trust_directory_cas(tls, &known, raft_id);
         directory.set(known);

@@ -10,7 +10,6 @@
 //! - `mac` is an HMAC-SHA256 over the previous MAC of the boot (32 zero bytes for the first),
 //!   `seq`, `index`, whether the line has `after`, and the line up to `,"chain"`. Its key is derived
 //!   from the device's chain key, the version, the boot and the name of the node.
-//! - Lines without `v` have version 1. Their MAC does not cover whether they have `after`.
 //!
 //! The vault stores the last MAC of each boot every few seconds. So it detects a file that was
 //! truncated, rewritten with the correct key, or that lacks a whole boot.
@@ -27,14 +26,6 @@ use super::entry::push_hex;
 
 /// Start of a line's place in the chain.
 const LINK_START: &str = ",\"chain\":{";
-
-/// The format version of the field `chain` of a line.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Version {
-    /// The format of earlier releases. Its MAC does not cover whether the line has `after`.
-    One,
-    Two,
-}
 
 /// The newest entry of an audit device's MAC chain: its sequence number, MAC and time.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
@@ -64,7 +55,7 @@ impl Chain {
     pub fn new(key: [u8; 32], node: String, boot: [u8; 8]) -> Self {
         let node = Value::from(node).to_string();
         Self {
-            key: BootKey::new(&key, Version::Two, &boot, &node),
+            key: BootKey::new(&key, &boot, &node),
             node,
             head: ChainHead { boot, seq: 0, mac: [0; 32], at_ms: 0 },
         }
@@ -92,8 +83,7 @@ impl Chain {
         last.mac = self.key.mac(&previous, last.seq, index, opens_file, text);
         out.push_str(text);
         let after = opens_file.then_some(previous);
-        Link { version: self.key.version, boot: last.boot, seq: last.seq, index, after, mac: last.mac }
-            .write(out, &self.node);
+        Link { boot: last.boot, seq: last.seq, index, after, mac: last.mac }.write(out, &self.node);
         out.push('\n');
     }
 
@@ -105,7 +95,6 @@ impl Chain {
 
 /// A line's place in the chain, except for the name of the node.
 struct Link {
-    version: Version,
     boot: [u8; 8],
     seq: u64,
     index: u64,
@@ -119,8 +108,7 @@ impl Link {
         out.push_str(LINK_START);
         out.push_str("\"boot\":\"");
         push_hex(out, &self.boot);
-        let version = if self.version == Version::Two { "\"v\":2," } else { "" };
-        write!(out, "\",\"seq\":{},\"index\":{},{version}\"node\":", self.seq, self.index)
+        write!(out, "\",\"seq\":{},\"index\":{},\"v\":2,\"node\":", self.seq, self.index)
             .expect("writing to a String does not fail");
         out.push_str(node);
         if let Some(after) = &self.after {
@@ -140,13 +128,15 @@ impl Link {
         let number = |name: &str| json[name].as_u64().ok_or(Fault::NotAnEntry);
         let after = json.get("after").map(parse_hex).transpose()?;
         let link = Self {
-            version: if json.get("v").is_some() { Version::Two } else { Version::One },
             boot: parse_hex(&json["boot"])?,
             seq: number("seq")?,
             index: number("index")?,
             after,
             mac: parse_hex(&json["mac"])?,
         };
+        if json.get("v").is_none() {
+            return Err(Fault::NoVersion);
+        }
         let node = json["node"].to_string();
         let mut written = String::with_capacity(text.len());
         link.write(&mut written, &node);
@@ -166,22 +156,17 @@ fn parse_hex<const N: usize>(value: &Value) -> Result<[u8; N], Fault> {
 struct BootKey {
     /// An HMAC state that has already absorbed the key.
     hmac: Hmac<Sha256>,
-    version: Version,
 }
 
 impl BootKey {
-    fn new(device_key: &[u8; 32], version: Version, boot: &[u8; 8], node: &str) -> Self {
+    fn new(device_key: &[u8; 32], boot: &[u8; 8], node: &str) -> Self {
         let hmac =
             |key: &[u8]| Hmac::<Sha256>::new_from_slice(key).expect("HMAC accepts keys of every length");
-        let tag = match version {
-            Version::One => b"keystead/v1/audit-chain",
-            Version::Two => b"keystead/v2/audit-chain",
-        };
         let mut derived = hmac(device_key);
-        for part in [tag, &boot[..], node.as_bytes()] {
+        for part in [b"keystead/v2/audit-chain", &boot[..], node.as_bytes()] {
             derived.update(part);
         }
-        Self { hmac: hmac(&derived.finalize().into_bytes()), version }
+        Self { hmac: hmac(&derived.finalize().into_bytes()) }
     }
 
     fn mac(&self, previous: &[u8; 32], seq: u64, index: u64, opens_file: bool, text: &str) -> [u8; 32] {
@@ -189,17 +174,14 @@ impl BootKey {
         mac.update(previous);
         mac.update(&seq.to_be_bytes());
         mac.update(&index.to_be_bytes());
-        if self.version == Version::Two {
-            mac.update(&[u8::from(opens_file)]);
-        }
+        mac.update(&[u8::from(opens_file)]);
         mac.update(text.as_bytes());
         mac.finalize().into_bytes().into()
     }
 
     /// Whether `text` and its link are the line that follows the MAC `previous`.
     fn verifies(&self, previous: &[u8; 32], link: &Link, text: &str) -> bool {
-        link.version == self.version
-            && link.after.is_none_or(|after| same(&after, previous))
+        link.after.is_none_or(|after| same(&after, previous))
             && same(&self.mac(previous, link.seq, link.index, link.after.is_some(), text), &link.mac)
     }
 }
@@ -221,6 +203,8 @@ pub enum Fault {
     CutBeginning,
     /// A line is not an audit entry.
     NotAnEntry,
+    /// A line does not name the version of its format.
+    NoVersion,
     /// This line or the one before it was changed, or a line between them was removed.
     Altered,
     /// Lines before this one are missing, or the order was changed.
@@ -391,8 +375,7 @@ impl Verifier {
             (2.., 1) => link.after.ok_or(Fault::CutBeginning)?,
             (found, _) => return Err(Fault::Sequence { expected: 1, found }),
         };
-        let keys =
-            self.devices.iter().map(|device| BootKey::new(&device.key, link.version, &link.boot, node));
+        let keys = self.devices.iter().map(|device| BootKey::new(&device.key, &link.boot, node));
         let (device, key) =
             keys.enumerate().find(|(_, key)| key.verifies(&mac, link, text)).ok_or(Fault::Altered)?;
         Ok(Boot { key, device, node: node.to_owned(), seq: link.seq - 1, mac })
@@ -502,14 +485,14 @@ mod tests {
             assert_eq!((allowed.fault, allowed.first.unwrap().seq), (None, seq));
         }
         assert_eq!(check(true, &all[2..]).fault, Some((1, Fault::CutBeginning)));
-        // The MAC of the removed line does not make a line the first of a file, in any version.
+        // The MAC of the removed line does not make a line the first of a file.
         let removed = Link::parse(&all[1][all[1].rfind(LINK_START).unwrap()..]).unwrap().0;
         let mut cut = all[2..].to_vec();
         let at = cut[0].rfind(",\"mac\"").unwrap();
         cut[0].insert_str(at, &format!(",\"after\":\"{}\"", hex::encode(removed.mac)));
         assert_eq!(check(true, &cut).fault, Some((1, Fault::Altered)));
         let older: Vec<String> = cut.iter().map(|line| line.replace("\"v\":2,", "")).collect();
-        assert_eq!(check(true, &older).fault, Some((1, Fault::Altered)));
+        assert_eq!(check(true, &older).fault, Some((1, Fault::NoVersion)));
     }
 
     #[test]
@@ -538,13 +521,13 @@ mod tests {
     }
 
     #[test]
-    fn files_of_version_1_pass() {
+    fn recorded_file_passes() {
         let file = [
-            r#"{"time":"t1","chain":{"boot":"0101010101010101","seq":1,"index":7,"node":"n1","after":"0000000000000000000000000000000000000000000000000000000000000000","mac":"7e79113593fdebe8eca045dc4fa98410242a69cd31b8317f0074f6e3cf8c534b"}}"#,
-            r#"{"time":"t2","chain":{"boot":"0101010101010101","seq":2,"index":7,"node":"n1","mac":"8a9a136811a6e57a189965f07e8cc04e30db9b224e2e4a0131c07000322b4045"}}"#,
+            r#"{"time":"t1","chain":{"boot":"0101010101010101","seq":1,"index":7,"v":2,"node":"n1","after":"0000000000000000000000000000000000000000000000000000000000000000","mac":"7ba276220044ccd0876940dda502d88b141d45a79bbb65c827ff32922b71ff07"}}"#,
+            r#"{"time":"t2","chain":{"boot":"0101010101010101","seq":2,"index":7,"v":2,"node":"n1","mac":"3efcb522619a0b32874373abf4dfdc725c1bfedbabf30d8536158b0e893cc5d8"}}"#,
         ].map(str::to_owned);
         let mac =
-            parse_hex(&"8a9a136811a6e57a189965f07e8cc04e30db9b224e2e4a0131c07000322b4045".into()).unwrap();
+            parse_hex(&"3efcb522619a0b32874373abf4dfdc725c1bfedbabf30d8536158b0e893cc5d8".into()).unwrap();
         let head = ChainHead { boot: [1; 8], seq: 2, mac, at_ms: 0 };
         let verdict = verify(vec![device([1; 32], vec![head])], false, &file);
         assert_eq!((verdict.fault, verdict.entries), (None, 2));

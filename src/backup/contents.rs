@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use keystead_raft::{Directory, OLDEST_LEVEL};
 use keystead_storage::{RecordKey, SnapshotItem};
 
 use super::{Backup, BackupError};
@@ -19,6 +20,8 @@ use crate::{
 pub struct KeyRecords {
     seal_config: Option<Bytes>,
     keyring: Option<Bytes>,
+    /// Feature level of the cluster that saved the snapshot.
+    feature_level: Option<u32>,
 }
 
 impl KeyRecords {
@@ -30,6 +33,10 @@ impl KeyRecords {
                 self.seal_config = Some(record.value.clone());
             } else if *key == keyring {
                 self.keyring = Some(record.value.clone());
+            } else if *key == Directory::key() {
+                // A restore does not use the directory, so it need not be readable.
+                let decoded = Directory::decode(&record.value).ok();
+                self.feature_level = decoded.map(|(directory, _)| directory.feature_level);
             }
         }
     }
@@ -37,8 +44,14 @@ impl KeyRecords {
     /// Returns the seal configuration: which key shares and seals decrypt the root key.
     ///
     /// # Errors
-    /// [`BackupError::Damaged`] if the snapshot has none.
+    /// [`BackupError::Damaged`] if the snapshot has none. [`BackupError::Refused`] if this release
+    /// cannot read its records.
     pub fn seal_config(&self) -> Result<SealConfig, BackupError> {
+        if let Some(level @ 1..OLDEST_LEVEL) = self.feature_level {
+            return Err(BackupError::Refused(format!(
+                "the snapshot is of a cluster at feature level {level}, and this release reads only level {OLDEST_LEVEL} or above: use the release that wrote it"
+            )));
+        }
         let bytes = self.seal_config.as_ref();
         let bytes = bytes.ok_or_else(|| BackupError::Damaged("it has no seal configuration".to_owned()))?;
         SealConfig::decode(bytes).map_err(|error| BackupError::Damaged(error.to_string()))
@@ -138,4 +151,25 @@ pub fn check_item(
 
 fn is_sealed(key: &RecordKey) -> bool {
     key.split().is_some()
+}
+
+#[cfg(test)]
+mod tests {
+    use keystead_storage::{Record, Version};
+
+    use super::*;
+
+    #[test]
+    fn snapshot_below_the_oldest_feature_level_is_refused() {
+        let error_at = |feature_level| {
+            let directory = Directory { feature_level, ..Directory::default() };
+            let value = directory.encode(|_| Ok::<_, ()>([0; 32])).unwrap();
+            let record = Record { version: Version { generation: 1, index: 1 }, value };
+            let mut found = KeyRecords::default();
+            found.collect(&SnapshotItem::Record { key: Directory::key(), record });
+            found.seal_config().err().unwrap().to_string()
+        };
+        assert!(error_at(OLDEST_LEVEL - 1).contains("use the release that wrote it"));
+        assert!(error_at(OLDEST_LEVEL).contains("it has no seal configuration"));
+    }
 }

@@ -22,7 +22,7 @@ pub struct Cubbyhole;
 static DESCRIPTION: LazyLock<Description> = LazyLock::new(|| Description {
     name: "cubbyhole",
     type_name: "cubbyhole",
-    feature_level: 1,
+    feature_level: 4,
     help: "The cubbyhole holds secrets of one token. They end with the token, and no other token sees them.",
     routes: vec![
         route("*", &[Read, List], Access::Token, reads(handle)),

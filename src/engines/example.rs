@@ -26,7 +26,7 @@ pub struct Invitations;
 static DESCRIPTION: LazyLock<Description> = LazyLock::new(|| Description {
     name: "invitations",
     type_name: "invitations",
-    feature_level: 1,
+    feature_level: 4,
     help: "Invitation codes that expire.",
     routes: vec![
         // A GET that writes. It runs on the leader.

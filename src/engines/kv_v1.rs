@@ -28,7 +28,7 @@ pub struct KvV1;
 static DESCRIPTION: LazyLock<Description> = LazyLock::new(|| Description {
     name: "kv-v1",
     type_name: "kv",
-    feature_level: 1,
+    feature_level: 4,
     help: "Key/value store without versions. A path holds an object, and a write replaces it.\n\
            The field ttl or lease is the time in which clients should read a secret again.",
     routes: vec![

@@ -6,7 +6,7 @@ use bincode::{Decode, Encode};
 
 use super::{Engine, EngineRequest, LoginLog, MountView, mfa};
 use crate::{
-    identity::{self, Store},
+    identity::Store,
     logical::{ApiError, HandlerResult, Logical, Request, ResponseBody},
     state::{MountEntry, Transaction},
     token::{self, LoginAlias, TokenRecord, TokenRequest, Unsealed},
@@ -69,10 +69,7 @@ impl Login {
 /// # Errors
 /// When the entity is disabled, or the token is refused or cannot be written.
 pub fn login_response(login: &EngineRequest<'_>, accepted: Login, view: &mut MountView) -> HandlerResult {
-    if view.feature_level() >= identity::FEATURE_LEVEL {
-        return mfa::begin(login, accepted, view);
-    }
-    finish_login(login.original, login.mount, accepted, login.unsealed, view.txn)
+    mfa::begin(login, accepted, view)
 }
 
 /// Finds or creates the entity of a login, stores its metadata and groups, and issues the token.
@@ -92,23 +89,17 @@ pub(super) fn finish_login(
     let prefix = mount.path.trim_start_matches("auth/").trim_end_matches('/').replace('/', "-");
     let name = format!("{prefix}-{}", token.display_name);
     token.display_name = name.strip_suffix('-').unwrap_or(&name).to_owned();
-    let mut found = None;
-    if txn.feature_level() >= identity::FEATURE_LEVEL {
-        let mut store = Store::with_cache(txn, &unsealed.parsed);
-        let entity = store
-            .entity_for_alias(&mount.accessor, &alias)
-            .inspect_err(|error| log_if_disabled(error, request, mount, &token.display_name))?;
-        let login =
-            LoginAlias { mount_accessor: mount.accessor.clone(), name: alias, metadata: alias_metadata };
-        token.entity_id.clone_from(&entity.id);
-        found = Some(store.record_login(entity, &login, &groups)?);
-        token.login_alias = Some(login);
-    }
+    let mut store = Store::with_cache(txn, &unsealed.parsed);
+    let entity = store
+        .entity_for_alias(&mount.accessor, &alias)
+        .inspect_err(|error| log_if_disabled(error, request, mount, &token.display_name))?;
+    let login = LoginAlias { mount_accessor: mount.accessor.clone(), name: alias, metadata: alias_metadata };
+    token.entity_id.clone_from(&entity.id);
+    let identity = store.record_login(entity, &login, &groups)?;
+    token.login_alias = Some(login);
     let issued = token::issue(txn, unsealed, token)?;
     let mut auth = Box::new(issued.auth());
-    if let Some(identity) = found {
-        identity.add_policies(&mut auth);
-    }
+    identity.add_policies(&mut auth);
     Ok(ResponseBody::Logical(Logical { auth: Some(auth), warnings: issued.warnings, ..Logical::default() }))
 }
 

@@ -69,11 +69,6 @@ impl<'a> MountView<'a> {
         self.txn.now_ms()
     }
 
-    /// Feature level of the cluster: what all its members can read.
-    pub fn feature_level(&self) -> u32 {
-        self.txn.feature_level()
-    }
-
     /// Returns the entities and groups, which all mounts share.
     pub fn identity(&mut self) -> Store<'_> {
         Store::with_cache(self.txn, &self.unsealed.parsed)

@@ -39,9 +39,6 @@ pub use self::{
 };
 use crate::{logical::Auth, token::normalize_names};
 
-/// The feature level from which the cluster has entities.
-pub const FEATURE_LEVEL: u32 = 4;
-
 /// An entity with all its groups.
 pub struct Identity {
     /// The entity.

@@ -16,13 +16,12 @@ use keystead_storage::{Child, EncryptedState, FolderKey, RecordKey};
 
 use super::{
     logical::record::record,
-    state::tasks::Task,
     token::{self, TokenHash, TokenRecord, Unsealed},
 };
 use crate::{
     barrier::MountId,
     logical::{ApiError, HandlerResult, ResponseBody},
-    state::{MountTable, Transaction, storage_error},
+    state::{Transaction, storage_error},
 };
 
 /// The name of the policy of wrapping tokens.
@@ -50,21 +49,11 @@ const STORE_INTERVAL_MINUTES: u64 = 1_440;
 /// Maximum number of leases that a step reads below a revoked prefix.
 const MAX_READS: usize = 500;
 
-/// What expires with a lease: a token or a record of an auth method.
+/// What expires with a lease.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum Lease {
     /// A token.
     Token(TokenHash),
-    /// A secret ID that expires. Only earlier releases write this. It becomes a [`Task`] when it is
-    /// due.
-    AuthRecord {
-        /// The name of the auth method.
-        method: String,
-        /// The mount of the auth method.
-        mount: MountId,
-        /// The name of the task.
-        record: Vec<String>,
-    },
 }
 record!(Lease, LEASE);
 
@@ -302,11 +291,10 @@ pub(crate) fn revoke_prefix(prefix: &str, txn: &mut Transaction) -> HandlerResul
         return Err(ApiError::invalid("missing prefix after revoke-prefix/"));
     }
     txn.mark_delete();
-    if let Some(lease) = find(prefix, txn)? {
-        let Lease::Token(hash) = lease else { return Ok(ResponseBody::NoContent) };
-        if let Some(record) = txn.load(&["token", &hex::encode(hash)])? {
-            token::revoke(txn, hash, &record)?;
-        }
+    if let Some(Lease::Token(hash)) = find(prefix, txn)?
+        && let Some(record) = txn.load(&["token", &hex::encode(hash)])?
+    {
+        token::revoke(txn, hash, &record)?;
     }
     revoke_below(prefix, txn)?;
     Ok(ResponseBody::NoContent)
@@ -408,18 +396,7 @@ impl ExpiryPosition {
 fn expire(folder: &str, name: &str, now_ms: u64, txn: &mut Transaction) -> Result<(), ApiError> {
     let filed = txn.load(&["due", folder, name])?;
     txn.delete(MountId::VAULT, &["due", folder, name])?;
-    let hash = match filed.map(|DueLease(lease)| lease) {
-        Some(Lease::Token(hash)) => hash,
-        Some(Lease::AuthRecord { mount, record, .. }) => {
-            let table = MountTable::load(txn)?;
-            let mut all = table.mounts.iter().chain(table.disabled.iter().map(|disabled| &disabled.mount));
-            return match all.any(|known| known.id == mount) {
-                true => Task::new(0, record, now_ms).schedule(mount, txn),
-                false => Ok(()),
-            };
-        }
-        None => return Ok(()),
-    };
+    let Some(DueLease(Lease::Token(hash))) = filed else { return Ok(()) };
     let Some(mut record) = txn.load::<TokenRecord>(&["token", name])? else { return Ok(()) };
     match record.expires_ms {
         Some(end) if end > now_ms => {

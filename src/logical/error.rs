@@ -119,13 +119,9 @@ pub enum ApiError {
     #[error("local node not active but active cluster node not found: {0}")]
     NoLeaderBecause(String),
     /// 400, or 503 for [`KeyErrorCode::Unavailable`]: a transit key cannot do what was asked.
-    ///
-    /// Nodes below feature level 4 cannot decode it. They never get it, because they have no keys.
     #[error("{1}")]
     Key(KeyErrorCode, String),
     /// 400 with a message, and with a JSON text for the field `data` of the response.
-    ///
-    /// Nodes below feature level 4 cannot decode it.
     #[error("{0}")]
     InvalidWithData(String, String),
 }

@@ -68,8 +68,7 @@ pub enum JsonError {
 
 /// Parses a JSON document that this program wrote, without limits on its size.
 ///
-/// A listing can be long. The last value of a repeated key wins: earlier releases stored such
-/// documents.
+/// A listing can be long. The last value of a repeated key wins.
 pub fn parse_trusted(input: &[u8]) -> Result<Value, JsonError> {
     Limits { values_left: usize::MAX, unique_keys: false, reserve: &mut |_| true, unreserved: 0, error: None }
         .parse(input)

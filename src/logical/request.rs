@@ -107,8 +107,9 @@ impl Drop for Request {
     }
 }
 
-#[derive(Clone, Encode, Decode)]
-struct WireV1 {
+/// A [`Request`] as it is forwarded to the leader.
+#[derive(Encode, Decode)]
+struct Wire {
     id: [u8; 16],
     operation: Operation,
     path: String,
@@ -125,29 +126,10 @@ struct WireV1 {
     retry: bool,
     internal: bool,
     headers: Vec<(String, String)>,
-}
-record!(WireV1);
-
-#[derive(Encode, Decode)]
-struct Wire {
-    request: WireV1,
     credential: Option<Box<Credential>>,
     mfa: Vec<SecretString>,
 }
-
-impl Record for Wire {
-    type Previous = WireV1;
-    const FEATURE_LEVEL: u32 = 4;
-
-    fn upgrade(request: WireV1) -> Self {
-        Self { request, credential: None, mfa: Vec::new() }
-    }
-
-    fn downgrade(&self) -> Option<WireV1> {
-        // Such a cluster has no MFA, and ignores the codes.
-        self.credential.is_none().then(|| self.request.clone())
-    }
-}
+record!(Wire, ENGINE, 2);
 
 impl Request {
     /// Creates a request for `path` without fields or a token.
@@ -182,7 +164,7 @@ impl Request {
     ///
     /// The buffer contains the token and secrets. It is sent over mutual TLS only.
     pub fn encode(&self, feature_level: u32) -> Result<SecretBytes, ApiError> {
-        let request = WireV1 {
+        let wire = Wire {
             id: self.id.0,
             operation: self.operation,
             // The leader computes the canonical path from its own mount table.
@@ -199,13 +181,15 @@ impl Request {
             retry: self.retry,
             internal: self.internal,
             headers: self.headers.clone(),
+            credential: self.credential.clone(),
+            mfa: self.mfa.clone(),
         };
-        Wire { request, credential: self.credential.clone(), mfa: self.mfa.clone() }.to_bytes(feature_level)
+        wire.to_bytes(feature_level)
     }
 
     /// Decodes a forwarded request, with the same checks as for a client's request.
     pub fn decode(bytes: &[u8]) -> Result<Self, ApiError> {
-        let Wire { request: wire, credential, mfa } = Wire::from_bytes(bytes)?;
+        let wire = Wire::from_bytes(bytes)?;
         let path =
             RequestPath::from_decoded(wire.path).map_err(|error| ApiError::invalid(error.to_string()))?;
         Ok(Self {
@@ -215,8 +199,8 @@ impl Request {
             uri: wire.uri,
             data: text_to_map(wire.data.expose())?,
             token: wire.token,
-            credential,
-            mfa,
+            credential: wire.credential,
+            mfa: wire.mfa,
             no_forward: wire.no_forward,
             wrap_ttl_s: wire.wrap_ttl_s,
             client_address: wire.client_address,
@@ -386,13 +370,11 @@ mod tests {
     }
 
     #[test]
-    fn credential_is_forwarded_only_to_nodes_that_know_it() {
+    fn credential_is_forwarded() {
         let mut request = Request::new(Operation::Read, RequestPath::from_encoded("transit/keys/a").unwrap());
-        assert_eq!(request.encode(3).unwrap()[0], WireV1::VERSION);
         let (identity, mount, api_path) = ("1f".to_owned(), "transit/".to_owned(), "/v1/status".to_owned());
         let kes = crate::logical::KesCredential { identity, is_admin: false, mount, api_path };
         request.credential = Some(Box::new(Credential::Kes(kes)));
-        assert!(request.encode(3).err().unwrap().to_string().contains("upgrade all nodes"));
         let back = Request::decode(&request.encode(4).unwrap()).unwrap();
         assert!(matches!(back.credential.as_deref(), Some(Credential::Kes(kes)) if kes.identity == "1f"));
     }
@@ -406,12 +388,12 @@ mod tests {
         request.retry = true;
         request.base_index = 9;
         request.client_certificates = Some(vec![1, 2]);
-        let back = Request::decode(&request.encode(1).unwrap()).unwrap();
+        let back = Request::decode(&request.encode(4).unwrap()).unwrap();
         assert_eq!((back.id, back.operation, back.retry), (request.id, Operation::Update, true));
         assert_eq!((&back.data, back.path.as_str()), (&request.data, "secret/data/a"));
         assert_eq!(back.token.as_ref().unwrap().expose(), "hvs.x");
 
-        let wire = WireV1 {
+        let wire = Wire {
             headers: Vec::new(),
             id: [1; 16],
             operation: Operation::Read,
@@ -427,9 +409,11 @@ mod tests {
             base_index: 0,
             retry: false,
             internal: false,
+            credential: None,
+            mfa: Vec::new(),
         };
-        assert!(Request::decode(&wire.to_bytes(1).unwrap()).is_err());
-        let bytes = request.encode(1).unwrap();
+        assert!(Request::decode(&wire.to_bytes(4).unwrap()).is_err());
+        let bytes = request.encode(4).unwrap();
         for cut in [0, 1, bytes.len() / 2, bytes.len() - 1] {
             assert!(Request::decode(&bytes[..cut]).is_err());
         }

@@ -383,7 +383,6 @@ enum WireBody {
     Health { state: HealthState, code: Option<u16>, body: String },
     Text { content_type: String, body: String },
     Redirect { location: String },
-    // Only the transit engine sends it, so nodes below feature level 4 never get it.
     WithStatus(u16, WireLogical),
 }
 
@@ -524,7 +523,7 @@ mod tests {
 
     fn round_trip(result: HandlerResult) {
         let response = Response { id: RequestId([7; 16]), result };
-        assert_eq!(Response::decode(&response.encode(1).unwrap()), Ok(response));
+        assert_eq!(Response::decode(&response.encode(4).unwrap()), Ok(response));
     }
 
     #[test]
@@ -556,7 +555,7 @@ mod tests {
     #[test]
     fn other_format_versions_are_refused() {
         let mut bytes =
-            Response { id: RequestId([0; 16]), result: Ok(ResponseBody::NoContent) }.encode(1).unwrap();
+            Response { id: RequestId([0; 16]), result: Ok(ResponseBody::NoContent) }.encode(4).unwrap();
         bytes.as_mut()[0] = 2;
         assert!(Response::decode(&bytes).is_err());
     }

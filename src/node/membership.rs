@@ -187,7 +187,6 @@ pub fn membership_error(error: MembershipError) -> ApiError {
         | MembershipError::Collision
         | MembershipError::Removed
         | MembershipError::LastVoter
-        | MembershipError::LevelTooLow { .. }
         | MembershipError::Invalid(_)
         | MembershipError::Unsafe { .. } => ApiError::invalid(error.to_string()),
         MembershipError::NotNonVoter | MembershipError::NotVoter => ApiError::Refused(error.to_string()),

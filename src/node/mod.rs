@@ -405,20 +405,20 @@ impl VaultNode {
     }
 }
 
-/// Feature level of a test program that pretends to be an older release.
+/// Feature level of a test program that pretends to be another release.
 #[cfg(debug_assertions)]
-static FORMER_LEVEL: std::sync::OnceLock<u32> = std::sync::OnceLock::new();
+static PRETENDED_LEVEL: std::sync::OnceLock<u32> = std::sync::OnceLock::new();
 
-/// Makes this program behave like a release with an older feature level. Only for upgrade tests.
+/// Makes this program behave like a release with another feature level. Only for upgrade tests.
 #[cfg(debug_assertions)]
 pub fn set_feature_level_for_tests(level: u32) {
-    FORMER_LEVEL.get_or_init(|| level);
+    PRETENDED_LEVEL.get_or_init(|| level);
 }
 
 /// Feature level of this program: which features of the cluster it supports.
 fn feature_level() -> u32 {
     #[cfg(debug_assertions)]
-    if let Some(level) = FORMER_LEVEL.get() {
+    if let Some(level) = PRETENDED_LEVEL.get() {
         return *level;
     }
     keystead_raft::FEATURE_LEVEL

@@ -165,8 +165,8 @@ pub struct Policy {
 
 impl Policy {
     /// Returns an error if a rule sets an argument twice, or its path has an unbalanced `{{` or `}}`.
-    /// [`Policy::parse`] accepts both because earlier releases stored such policies. Rules with
-    /// such a path match nothing.
+    /// [`Policy::parse`] accepts both because commands also read the policies of other servers.
+    /// Rules with such a path match nothing.
     ///
     /// # Errors
     /// [`PolicyError`] with the path of the rule.

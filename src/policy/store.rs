@@ -6,18 +6,10 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::{
-    builtin,
-    cache::EPOCH_PATH,
-    parse::{ALLOW_SLASHES, Policy},
-};
+use super::{builtin, cache::EPOCH_PATH, parse::Policy};
 use crate::{
     barrier::MountId,
-    identity,
-    logical::{
-        ApiError, HandlerResult, Request, ResponseBody, json,
-        record::{record, upgrade_needed},
-    },
+    logical::{ApiError, HandlerResult, Request, ResponseBody, json, record::record},
     state::Transaction,
 };
 
@@ -132,10 +124,6 @@ pub(crate) fn write(request: &Request, fields: PolicyFields, txn: &mut Transacti
     let text = decoded.unwrap_or(sent);
     let read = Policy::parse(name, &text).and_then(|policy| policy.check_new());
     read.map_err(|error| ApiError::invalid(error.to_string()))?;
-    // A node of an earlier release cannot parse this key, and would fail all tokens with the policy.
-    if txn.feature_level() < identity::FEATURE_LEVEL && text.contains(ALLOW_SLASHES) {
-        return Err(upgrade_needed(txn.feature_level(), identity::FEATURE_LEVEL));
-    }
     txn.store(&["policy", name], &PolicyText(text))?;
     touch_epoch(txn)?;
     let lowered = !request.path.sent().starts_with(request.path.as_str());

@@ -319,7 +319,6 @@ fn a_permitted_parameter_permits_no_similar_name() {
 fn unclosed_templates_are_refused() {
     for path in ["a/{{identity.entity.id/*", "a/identity.entity.id}}", "{{a {{b}}", "{{a}} b}}"] {
         let text = format!(r#"path "{path}" {{ capabilities = ["read"] }}"#);
-        // A stored policy stays valid, and its rule matches nothing.
         let error = Policy::parse("p", &text).unwrap().check_new().unwrap_err().to_string();
         assert!(error.contains("unbalanced templating characters"), "{path}: {error}");
     }

@@ -306,7 +306,7 @@ async fn tokens_are_counted_again_after_a_restore() {
         seal_record(&unsealed.barrier, MountId::VAULT, path, kind, value).unwrap()
     };
     node.replica.shared.apply_writes(vec![
-        seal(&["lease-quotas"], kind::LEASE_QUOTAS, &restored.to_bytes(1).unwrap()),
+        seal(&["lease-quotas"], kind::LEASE_QUOTAS, &restored.to_bytes(4).unwrap()),
         seal(&ended, kind::COUNTED, &[1]),
     ]);
     assert_eq!(counter(&node, "all").await, 4);

@@ -46,7 +46,6 @@ pub struct SurvivorReport {
     /// Whether the cluster uses an external CA.
     pub external_ca: bool,
     /// Whether the cluster had removed this node. A recovery makes it a member again.
-    #[serde(default)]
     pub removed: bool,
 }
 

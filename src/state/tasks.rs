@@ -59,10 +59,6 @@ impl Record for Task {
     fn upgrade(TaskV1 { name, due_s, failures }: TaskV1) -> Self {
         Self { name, due_s, failures, scheduled_ms: 0, wait_ms: 0 }
     }
-
-    fn downgrade(&self) -> Option<TaskV1> {
-        None
-    }
 }
 
 /// Identifies a task within its mount.

@@ -61,16 +61,12 @@ record!(AccessKeyV1);
 
 impl Record for AccessKey {
     type Previous = AccessKeyV1;
-    const FEATURE_LEVEL: u32 = 4;
+    const FEATURE_LEVEL: u32 = 0;
 
     fn upgrade(old: AccessKeyV1) -> Self {
         let AccessKeyV1 { secret, policies, bound_cidrs, description, created_ms, created_by } = old;
         let (entity_id, login_alias) = Default::default();
         Self { secret, policies, bound_cidrs, description, created_ms, created_by, entity_id, login_alias }
-    }
-
-    fn downgrade(&self) -> Option<AccessKeyV1> {
-        None
     }
 }
 

@@ -324,7 +324,7 @@ mod tests {
     #[test]
     fn records_are_encoded_and_damage_is_detected() {
         let record = TokenRecord::root(7);
-        let bytes = record.to_bytes(1).unwrap();
+        let bytes = record.to_bytes(4).unwrap();
         assert_eq!(TokenRecord::from_bytes(&bytes), Ok(record));
         assert!(TokenRecord::from_bytes(&bytes[..bytes.len() - 1]).is_err());
         assert!(TokenRecord::from_bytes(&[]).is_err());

@@ -11,7 +11,7 @@ use crate::{
     quota::lease_count::QuotaId,
 };
 
-/// Version 1, which has no `login_alias`.
+/// Version 1, which has no `login_alias`. The root token in `tests/fixtures/6e1e4078` has it.
 #[derive(Encode, Decode)]
 pub struct TokenRecordV1 {
     token_type: TokenType,
@@ -42,7 +42,7 @@ record!(TokenRecordV1, TOKEN);
 
 impl Record for TokenRecord {
     type Previous = TokenRecordV1;
-    const FEATURE_LEVEL: u32 = 4;
+    const FEATURE_LEVEL: u32 = 0;
 
     fn upgrade(old: TokenRecordV1) -> Self {
         Self {
@@ -71,34 +71,5 @@ impl Record for TokenRecord {
             quota: old.quota,
             login_alias: None,
         }
-    }
-
-    fn downgrade(&self) -> Option<TokenRecordV1> {
-        let new = self.login_alias.is_none().then(|| self.clone())?;
-        Some(TokenRecordV1 {
-            token_type: new.token_type,
-            accessor: new.accessor,
-            policies: new.policies,
-            display_name: new.display_name,
-            path: new.path,
-            created_ms: new.created_ms,
-            renewed_ms: new.renewed_ms,
-            expires_ms: new.expires_ms,
-            due_minute: new.due_minute,
-            creation_ttl_s: new.creation_ttl_s,
-            explicit_max_ttl_s: new.explicit_max_ttl_s,
-            max_ttl_s: new.max_ttl_s,
-            period_s: new.period_s,
-            uses_left: new.uses_left,
-            renewable: new.renewable,
-            meta: new.meta,
-            parent: new.parent,
-            bound_cidrs: new.bound_cidrs,
-            entity_id: new.entity_id,
-            role: new.role,
-            mount: new.mount,
-            revoked: new.revoked,
-            quota: new.quota,
-        })
     }
 }

@@ -24,7 +24,7 @@ pub enum Verdict {
     Aborted,
     /// This machine cannot cause the fault.
     Skipped,
-    /// The result is from a release without limits.
+    /// The drill has no verdict yet.
     #[default]
     Unknown,
 }
@@ -46,7 +46,6 @@ pub struct RestoredSnapshot {
 
 /// Result of a drill. Times are in milliseconds. A value is `None` if the drill did not measure it.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default)]
 pub struct Measurement {
     /// Name of the drill.
     pub drill: String,
@@ -115,7 +114,7 @@ impl Measurement {
 
     /// Returns whether the recovery time exceeds its limit.
     pub fn misses_rto(&self) -> bool {
-        self.verdict != Verdict::Unknown && self.without_writes_ms > Some(self.max_without_writes_ms)
+        self.without_writes_ms > Some(self.max_without_writes_ms)
     }
 
     /// Returns whether the slowest request exceeds its limit.

@@ -16,7 +16,6 @@ use crate::{
     transport::{
         conn::{CallError, Method},
         handshake::Channel,
-        server::UNKNOWN_METHOD,
     },
 };
 
@@ -215,15 +214,12 @@ impl Replica {
         refresh_status(view).await;
         let mut safety = assess(view, node_id)?;
         let serves = view.time_since_contact(id) <= AVAILABLE && !view.node_status(id).sealed;
-        match tested {
-            // The member has an earlier release. Refusing to stop it would prevent its upgrade.
-            Err(CallError::Failed(why)) if why == UNKNOWN_METHOD => safety.warnings.push(format!(
-                "the release of {node_id} cannot test its seals on request; its last test may be a minute old"
-            )),
-            Err(error) if serves => safety
-                .reasons
-                .push(format!("{node_id} did not test its seals and its configuration ({error}); try again")),
-            _ => {}
+        if let Err(error) = tested
+            && serves
+        {
+            let reason =
+                format!("{node_id} did not test its seals and its configuration ({error}); try again");
+            safety.reasons.push(reason);
         }
         if safety.reasons.is_empty() && view.raft.voter_ids().any(|voter| voter == id) {
             safety.reasons.extend(self.broken_links(id).await);

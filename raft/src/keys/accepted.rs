@@ -13,10 +13,6 @@ use keystead_tls::ClusterTls;
 
 use crate::membership::directory::{Directory, DirectoryMember, KeyRotation, MembershipError, PinnedKey};
 
-/// Minimum feature level of the cluster at which TLS keys are rotated.
-/// Members of older releases do not report what they have on disk.
-pub(crate) const KEYS_LEVEL: u32 = 3;
-
 /// A member's request to the leader to certify its new TLS key.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct CertificateRequest {
@@ -110,7 +106,7 @@ impl Directory {
         now_ms: u64,
     ) -> KeyRotationStep {
         let Some(member) = self.member(own) else { return KeyRotationStep::Idle };
-        if self.feature_level < KEYS_LEVEL || self.authorities.is_empty() {
+        if self.authorities.is_empty() {
             return KeyRotationStep::Idle;
         }
         match &member.next_key {
@@ -192,7 +188,7 @@ mod tests {
 
     /// One member, whose key was pinned at 5 ms, in a cluster that can replace keys.
     fn directory() -> Directory {
-        Directory { feature_level: KEYS_LEVEL, authorities: vec![authority(1)], ..sample() }
+        Directory { authorities: vec![authority(1)], ..sample() }
     }
 
     fn key(spki_sha256: [u8; 32], ca_number: u32) -> PinnedKey {
@@ -221,10 +217,8 @@ mod tests {
         directory.key_rotation.due_before_ms = 0;
         directory.authorities.push(authority(2));
         assert_eq!(step(&directory, OLD, None, 6), KeyRotationStep::Renew);
-        directory.feature_level = KEYS_LEVEL - 1;
-        assert_eq!(step(&directory, OLD, None, 6), KeyRotationStep::Idle);
         // An external CA certifies its own keys.
-        let external_ca = Directory { authorities: Vec::new(), feature_level: KEYS_LEVEL, ..directory };
+        let external_ca = Directory { authorities: Vec::new(), ..directory };
         assert_eq!(step(&external_ca, OLD, None, u64::MAX), KeyRotationStep::Idle);
     }
 

@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use keystead_storage::{EncryptedState, Write};
 use keystead_tls::{ClusterId, ClusterTls};
 
-use super::accepted::{CertificateRequest, KEYS_LEVEL, KeyRotationStep, trust_directory_cas};
+use super::accepted::{CertificateRequest, KeyRotationStep, trust_directory_cas};
 use crate::{
     clock::ClusterClock,
     cluster_view::ClusterView,
@@ -242,10 +242,9 @@ impl TlsKeys {
     /// Applies `change` to the rotation intervals and replicates the result.
     ///
     /// # Errors
-    /// [`MembershipError::LevelTooLow`] while a member does not support rotation.
+    /// If this node does not lead, or the change is not committed.
     pub async fn configure(&self, change: impl Fn(&mut KeyRotation)) -> Result<(), MembershipError> {
         let written = self.directory.change(|directory| {
-            directory.require_feature_level(KEYS_LEVEL)?;
             let before = directory.key_rotation;
             change(&mut directory.key_rotation);
             Ok(directory.key_rotation != before)
@@ -266,7 +265,6 @@ impl TlsKeys {
     ) -> Result<(), MembershipError> {
         let since_ms = self.clock.now_ms();
         let added = self.directory.change_with(writes, |directory| {
-            directory.require_feature_level(KEYS_LEVEL)?;
             let [only] = directory.authorities.as_slice() else {
                 return Err(MembershipError::Invalid("the CA is being replaced already".into()));
             };

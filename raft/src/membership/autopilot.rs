@@ -29,8 +29,6 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// Another node must have led for as long. This keeps two nodes from passing leadership back and
 /// forth.
 const PREFERENCE_DELAY: Duration = Duration::from_secs(30);
-/// Minimum feature level of the cluster at which the autopilot configuration can be changed.
-pub(crate) const CONFIG_LEVEL: u32 = 2;
 
 /// Health of one cluster member, as the leader measures it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -229,14 +227,12 @@ impl Autopilot {
     /// Applies `change` to the autopilot configuration and replicates the result.
     ///
     /// # Errors
-    /// [`MembershipError::LevelTooLow`] while a member does not support it, and the errors of
-    /// `change`.
+    /// The errors of `change`, and if this node does not lead or the change is not committed.
     pub async fn configure(
         &self,
         mut change: impl FnMut(&mut AutopilotConfig) -> Result<(), MembershipError>,
     ) -> Result<(), MembershipError> {
         let written = self.directory.change(|directory| {
-            directory.require_feature_level(CONFIG_LEVEL)?;
             let mut config = directory.autopilot.clone();
             change(&mut config)?;
             let changed = config != directory.autopilot;

@@ -226,18 +226,6 @@ pub enum MembershipError {
     /// The member does not exist or is not a voter. The text is Vault's.
     #[error("server is not a voter")]
     NotVoter,
-    /// Some members run a release that does not support the change.
-    #[error(
-        "the cluster is at feature level {cluster}, and this needs level {needed}: upgrade {older} first; the level then rises automatically"
-    )]
-    LevelTooLow {
-        /// Feature level of the cluster.
-        cluster: u32,
-        /// Required feature level.
-        needed: u32,
-        /// Node ids of the members below that level.
-        older: String,
-    },
     /// The directory record cannot be read.
     #[error("the directory cannot be read: {0}")]
     Directory(String),
@@ -328,19 +316,6 @@ impl Directory {
             return Err(Refusal::TooNew { cluster, oldest });
         }
         Ok(())
-    }
-
-    /// Checks that every member supports a feature level.
-    ///
-    /// # Errors
-    /// [`MembershipError::LevelTooLow`], which names the members to upgrade.
-    pub(crate) fn require_feature_level(&self, needed: u32) -> Result<(), MembershipError> {
-        if self.feature_level >= needed {
-            return Ok(());
-        }
-        let older = self.members.iter().filter(|member| member.feature_level < needed);
-        let older: Vec<&str> = older.map(|member| member.node_id.as_str()).collect();
-        Err(MembershipError::LevelTooLow { cluster: self.feature_level, needed, older: older.join(", ") })
     }
 
     /// Finds a member by its Raft id.
@@ -456,7 +431,7 @@ pub(crate) mod tests {
             cluster_addr: "127.0.0.1:8201".into(),
             api_addr: "https://127.0.0.1:8200".into(),
             voter: true,
-            feature_level: 1,
+            feature_level: 4,
             joined_ms: 5,
         };
         Directory {
@@ -464,7 +439,7 @@ pub(crate) mod tests {
             epoch: 1,
             members: vec![member],
             tombstones: vec![3],
-            feature_level: 1,
+            feature_level: 4,
             ..Directory::default()
         }
     }
@@ -517,18 +492,18 @@ pub(crate) mod tests {
 
     #[test]
     fn release_is_checked_against_cluster_level() {
-        let cluster = Directory { feature_level: 3, ..sample() };
-        assert_eq!(cluster.check_release(2, 1), Err(Refusal::TooOld { cluster: 3, theirs: 2 }));
-        for (newest, oldest) in [(3, 1), (3, 3), (5, 3)] {
+        let cluster = Directory { feature_level: 5, ..sample() };
+        assert_eq!(cluster.check_release(4, 4), Err(Refusal::TooOld { cluster: 5, theirs: 4 }));
+        for (newest, oldest) in [(5, 4), (5, 5), (7, 5)] {
             assert_eq!(cluster.check_release(newest, oldest), Ok(()), "{newest}, {oldest}");
         }
-        let refused = cluster.check_release(5, 4).unwrap_err();
-        assert_eq!(refused, Refusal::TooNew { cluster: 3, oldest: 4 });
+        let refused = cluster.check_release(7, 6).unwrap_err();
+        assert_eq!(refused, Refusal::TooNew { cluster: 5, oldest: 6 });
         assert!(
-            refused.to_string().contains("upgrade the other members to a release at level 4"),
+            refused.to_string().contains("upgrade the other members to a release at level 6"),
             "{refused}"
         );
-        assert_eq!(Directory::default().check_release(5, 4), Ok(()), "this node has no directory yet");
+        assert_eq!(Directory::default().check_release(7, 6), Ok(()), "this node has no directory yet");
     }
 
     #[test]

@@ -232,7 +232,7 @@ mod tests {
                 cluster_addr: String::new(),
                 api_addr: String::new(),
                 voter: true,
-                feature_level: 1,
+                feature_level: 4,
                 joined_ms: 0,
             })
             .collect();

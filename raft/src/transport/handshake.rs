@@ -101,11 +101,9 @@ impl LocalNode {
 }
 
 /// Feature level of this release. A cluster uses the lowest level of its members.
-/// Level 2 added the configuration of autopilot, level 3 the rotation of TLS keys, level 4 the
-/// transit engine.
 pub const FEATURE_LEVEL: u32 = 4;
-/// Lowest feature level of a cluster that this release can join.
-pub const OLDEST_LEVEL: u32 = 1;
+/// Lowest feature level of a cluster that this release can join, and whose data it can read.
+pub const OLDEST_LEVEL: u32 = 4;
 
 /// Why a node refuses a connection from another node.
 #[derive(Debug, Clone, PartialEq, Eq, bincode::Encode, bincode::Decode, thiserror::Error)]

@@ -74,8 +74,6 @@ const APPENDS_PER_STREAM: usize = 64;
 const STREAMS_PER_CONNECTION: usize = 8;
 /// Maximum memory for calls in progress on all connections of the cluster port, in KiB.
 pub(crate) const CALL_MEMORY_KIB: usize = 256 << 10;
-/// Reason for the refusal of a call that this release does not have.
-pub(crate) const UNKNOWN_METHOD: &str = "unknown method";
 
 /// Server of the cluster port: accepts connections of other nodes and answers their messages.
 pub(crate) struct Server {
@@ -427,7 +425,7 @@ impl Server {
     }
 
     async fn call(&self, caller: &Caller, mut payload: Bytes) -> Result<Bytes, String> {
-        let method = payload.first().copied().and_then(Method::from_u8).ok_or(UNKNOWN_METHOD)?;
+        let method = payload.first().copied().and_then(Method::from_u8).ok_or("unknown method")?;
         let body = payload.split_off(1);
         if method.needs_root_key_proof() {
             let channel = caller.hello.channel;

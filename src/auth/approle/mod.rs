@@ -37,7 +37,7 @@ pub struct AppRole;
 static DESCRIPTION: LazyLock<Description> = LazyLock::new(|| Description {
     name: "approle",
     type_name: "approle",
-    feature_level: 1,
+    feature_level: 4,
     help: "Machines log in with the ID of a role and a secret ID.",
     routes: vec![
         route("login", &[Update], Access::Login, writes(login)),

@@ -447,7 +447,7 @@ pub(super) fn expire(task: &[&str], view: &mut MountView) -> Result<(), ApiError
         .map_err(|error| ApiError::internal("reading an expired secret ID", &error))?;
     view.mark_delete();
     match load(folder, &hash, view)? {
-        // The lease of an earlier release can be that of a destroyed secret ID with the same text.
+        // The record decides, not the task: a valid secret ID is never deleted.
         Some(SecretId { expires_ms: Some(end), .. }) if end > view.now_ms() => view.schedule(end, task),
         Some(found) if found.expires_ms.is_some() => remove(folder, &hash, &found, view),
         _ => Ok(()),

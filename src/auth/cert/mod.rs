@@ -50,7 +50,7 @@ pub struct Cert;
 static DESCRIPTION: LazyLock<Description> = LazyLock::new(|| Description {
     name: "cert",
     type_name: "cert",
-    feature_level: 1,
+    feature_level: 4,
     help: "Clients log in with a TLS client certificate.",
     routes: vec![
         route("login", &[Update], Access::Login, writes(login)),

@@ -72,14 +72,10 @@ pub(super) struct StoredConfig {
 
 impl Record for StoredConfig {
     type Previous = Config;
-    const FEATURE_LEVEL: u32 = 4;
+    const FEATURE_LEVEL: u32 = 0;
 
     fn upgrade(config: Config) -> Self {
         Self { config, fetch_groups: None }
-    }
-
-    fn downgrade(&self) -> Option<Config> {
-        self.fetch_groups.is_none().then(|| self.config.clone())
     }
 }
 

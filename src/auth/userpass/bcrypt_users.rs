@@ -9,14 +9,9 @@ use bincode::{Decode, Encode};
 
 use crate::{
     framework::MountView,
-    logical::{
-        ApiError,
-        record::{record, upgrade_needed},
-    },
+    logical::{ApiError, record::record},
 };
 
-/// The first feature level at which all nodes can check a bcrypt hash.
-const FEATURE_LEVEL: u32 = 4;
 const COUNTS: [&str; 1] = ["bcrypt-counts"];
 /// A record of its own, because logins depend on it, and it changes rarely.
 const HIGHEST: [&str; 1] = ["bcrypt-cost"];
@@ -39,9 +34,6 @@ pub fn highest_cost(view: &mut MountView) -> Result<Option<u32>, ApiError> {
 pub fn change(old: Option<u32>, new: Option<u32>, view: &mut MountView) -> Result<(), ApiError> {
     if old == new {
         return Ok(());
-    }
-    if view.feature_level() < FEATURE_LEVEL {
-        return Err(upgrade_needed(view.feature_level(), FEATURE_LEVEL));
     }
     let Counts(mut counts) = view.get(&COUNTS)?.unwrap_or_default();
     if let Some(count) = old.and_then(|cost| counts.get_mut(&cost)) {

@@ -41,7 +41,7 @@ pub struct Userpass;
 static DESCRIPTION: LazyLock<Description> = LazyLock::new(|| Description {
     name: "userpass",
     type_name: "userpass",
-    feature_level: 1,
+    feature_level: 4,
     help: "People log in with a username and a password.",
     routes: vec![
         route("login/{username}", &[Update], Access::Login, writes(login)).prepare(check_password),

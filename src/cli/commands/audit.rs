@@ -356,6 +356,7 @@ fn describe_fault(line: u64, fault: &Fault, node: &str) -> String {
             "this is not the first entry of a file: the lines before it were removed".to_owned()
         }
         Fault::NotAnEntry => "this is not an audit entry".to_owned(),
+        Fault::NoVersion => "this entry was changed, or its format is too old for this release".to_owned(),
         Fault::Altered => "this entry or the one before it was changed".to_owned(),
         Fault::Sequence { expected, found } => {
             format!("expected entry {expected}, found {found}: entries are missing or were moved")

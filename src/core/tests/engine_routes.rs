@@ -28,7 +28,7 @@ pub struct KeyEngine;
 static DESCRIPTION: LazyLock<Description> = LazyLock::new(|| Description {
     name: "keys",
     type_name: "keys",
-    feature_level: 1,
+    feature_level: 4,
     help: "",
     routes: vec![
         route("use/{name}", &[Read, Update], Access::Token, reads(use_key)).exists(exists),
@@ -109,7 +109,7 @@ async fn example_get_writes_and_post_runs_on_a_standby() {
     // A repeated read leaves no response in the log either.
     let mut retry = request(Update, "invitations/check", &sent);
     retry.retry = true;
-    let forwarded = retry.encode(1).unwrap();
+    let forwarded = retry.encode(4).unwrap();
     leader.core.handle_forwarded(forwarded.to_vec().into(), "n2").await;
     assert_eq!(log_index(&leader), before);
 }

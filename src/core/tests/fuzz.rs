@@ -107,11 +107,11 @@ fn fuzz_policies() {
 fn fuzz_tokens() {
     let barrier = AssertUnwindSafe(Barrier::new(VaultId([7; 16]), Keyring::generate(1_000)));
     let record = TokenRecord::root(5);
-    let token = token::seal_batch(&record, &barrier, 1).expect("seals");
+    let token = token::seal_batch(&record, &barrier, 4).expect("seals");
     let samples = vec![
         tagged(0, token.expose()),
         tagged(0, "hvb.AAAA"),
-        tagged(1, record.to_bytes(1).expect("encodes")),
+        tagged(1, record.to_bytes(4).expect("encodes")),
     ];
     check!(samples, BODY_BOUNDS, |input: &[u8]| {
         let Some((tag, bytes)) = input.split_first() else { return };
@@ -157,8 +157,8 @@ fn fuzz_request_body() {
         tagged(0, "[".repeat(400) + &"]".repeat(400)),
         tagged(1, "a=1&b=x+y%26&a=3&c"),
         tagged(2, "version=2&a=1&a=2&list=true&f%C3%A9"),
-        tagged(3, request().encode(1).expect("encodes")),
-        tagged(4, answer().encode(1).expect("encodes")),
+        tagged(3, request().encode(4).expect("encodes")),
+        tagged(4, answer().encode(4).expect("encodes")),
     ];
     check!(samples, BODY_BOUNDS, |input: &[u8]| {
         let Some((tag, bytes)) = input.split_first() else { return };
@@ -170,13 +170,13 @@ fn fuzz_request_body() {
             2 => read_fields(std::str::from_utf8(bytes).ok().and_then(|text| parse_query(text).ok())),
             3 => {
                 let Ok(request) = Request::decode(bytes) else { return };
-                let again = Request::decode(&request.encode(1).expect("encodes")).expect("our own");
+                let again = Request::decode(&request.encode(4).expect("encodes")).expect("our own");
                 assert_eq!((again.id, &again.data), (request.id, &request.data));
                 assert!(again.path == request.path);
             }
             _ => {
                 let Ok(response) = Response::decode(bytes) else { return };
-                let again = Response::decode(&response.encode(1).expect("encodes"));
+                let again = Response::decode(&response.encode(4).expect("encodes"));
                 assert_eq!(again, Ok(response));
             }
         }

@@ -485,7 +485,7 @@ async fn conflicting_write_runs_again_on_the_new_state() {
     // Another write changes the record of the token or the mount meanwhile. The write must then run
     // again.
     let mut txn = Transaction::new(Arc::clone(&unsealed.barrier), node.node.replica().unwrap().state(), 0);
-    let table = MountTable::load(&mut txn).unwrap().to_bytes(1).unwrap();
+    let table = MountTable::load(&mut txn).unwrap().to_bytes(4).unwrap();
     let same = seal_record(&unsealed.barrier, MountId::VAULT, &["mounts"], kind::MOUNTS, &table).unwrap();
     node.replica.propose_faults.lock().push_back(Fault::Race(vec![same]));
     node.replica.proposals.lock().clear();
@@ -500,7 +500,7 @@ async fn write_that_always_conflicts_fails() {
     let node = leader();
     let unsealed = node.node.unsealed().unwrap();
     let mut txn = Transaction::new(Arc::clone(&unsealed.barrier), node.node.replica().unwrap().state(), 0);
-    let table = MountTable::load(&mut txn).unwrap().to_bytes(1).unwrap();
+    let table = MountTable::load(&mut txn).unwrap().to_bytes(4).unwrap();
     for _ in 0..100 {
         let same = seal_record(&unsealed.barrier, MountId::VAULT, &["mounts"], kind::MOUNTS, &table).unwrap();
         node.replica.propose_faults.lock().push_back(Fault::Race(vec![same]));
@@ -534,8 +534,8 @@ async fn write_conflicts_only_with_policies_of_its_token() {
     root.write("sys/policies/acl/own", serde_json::json!({ "policy": policy })).await.unwrap();
     let client = self::token::make(&root, serde_json::json!({ "policies": "own" })).await;
     let barrier = &node.node.unsealed().unwrap().barrier;
-    let text = PolicyText(policy.to_owned()).to_bytes(1).unwrap();
-    let epoch = PolicyEpoch::default().to_bytes(1).unwrap();
+    let text = PolicyText(policy.to_owned()).to_bytes(4).unwrap();
+    let epoch = PolicyEpoch::default().to_bytes(4).unwrap();
     // The policy `default` is not stored until this test writes it.
     for (changed, proposals) in [("other", 1), ("own", 2), ("default", 2)] {
         // The second write finds its ACL in the cache.
@@ -686,7 +686,7 @@ async fn invalid_forwarded_requests_are_refused() {
         let reply = Core::handle_forwarded(&node.core, frame.to_vec().into(), "n9").await;
         assert!(!reply.is_empty());
     }
-    let local = request(Operation::Read, "sys/health", "{}").encode(1).unwrap();
+    let local = request(Operation::Read, "sys/health", "{}").encode(4).unwrap();
     let reply = node.core.handle_forwarded(local.to_vec().into(), "n9").await;
     assert!(!reply.is_empty());
     assert_eq!(

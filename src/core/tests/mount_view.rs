@@ -53,7 +53,7 @@ impl Engine for TaskEngine {
         static DESCRIPTION: Description = Description {
             name: "tasks",
             type_name: "tasks",
-            feature_level: FEATURE_LEVEL,
+            feature_level: FEATURE_LEVEL + 1,
             help: "",
             routes: Vec::new(),
         };
@@ -88,7 +88,9 @@ impl Engine for TaskEngine {
     }
 }
 
+/// Mounts the engine, which belongs to the next feature level.
 async fn mount(node: &TestNode, path: &str) {
+    *node.replica.feature_level.lock() = FEATURE_LEVEL + 1;
     node.write(&format!("sys/mounts/{path}"), r#"{"type":"tasks"}"#).await.unwrap();
 }
 
@@ -181,7 +183,6 @@ async fn records_follow_the_feature_level_of_the_cluster() {
 #[tokio::test]
 async fn new_engine_is_not_mounted_during_a_rolling_upgrade() {
     let node = leader();
-    *node.replica.feature_level.lock() = FEATURE_LEVEL - 1;
     let refused = node.write("sys/mounts/a", r#"{"type":"tasks"}"#).await.unwrap_err();
     assert!(refused.to_string().contains("upgrade all nodes"), "{refused}");
     node.write("sys/mounts/a", r#"{"type":"kv"}"#).await.unwrap();

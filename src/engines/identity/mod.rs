@@ -16,18 +16,15 @@ use serde_json::{Map, Value, json};
 
 use crate::{
     framework::{
-        self, Access, Also, Description, Engine, EngineRequest, EngineRoute, MountView, dispatch, reads,
-        route, writes,
+        self, Access, Also, Description, Engine, EngineRequest, EngineRoute, MountView, reads, route, writes,
     },
-    identity::{FEATURE_LEVEL, Kind, MAX_ALIAS_BYTES, Store},
+    identity::{Kind, MAX_ALIAS_BYTES, Store},
     logical::{
         ApiError, HandlerResult,
         Operation::{Delete, Read, Update},
         ResponseBody,
         fields::{NoFields, Pairs, RequestFields},
-        json,
-        record::upgrade_needed,
-        uuid,
+        json, uuid,
     },
     state::MountTable,
 };
@@ -45,7 +42,7 @@ pub struct IdentityEngine;
 static DESCRIPTION: LazyLock<Description> = LazyLock::new(|| Description {
     name: "identity",
     type_name: "identity",
-    feature_level: FEATURE_LEVEL,
+    feature_level: 4,
     help: "Entities and groups. An entity is a person or workload, with an alias for each of its accounts.",
     routes: [
         mfa::routes(),
@@ -64,14 +61,6 @@ static DESCRIPTION: LazyLock<Description> = LazyLock::new(|| Description {
 impl Engine for IdentityEngine {
     fn description(&self) -> &'static Description {
         &DESCRIPTION
-    }
-
-    fn handle(&self, request: &EngineRequest<'_>, view: &mut MountView) -> HandlerResult {
-        // Unlike other engines, this one is mounted before all nodes have it.
-        if view.feature_level() < FEATURE_LEVEL {
-            return Err(upgrade_needed(view.feature_level(), FEATURE_LEVEL));
-        }
-        dispatch(&DESCRIPTION.routes, request, view)
     }
 
     /// The case of the name in `entity/name/NAME` does not matter. It is stored as it was first sent.

@@ -25,7 +25,7 @@ use crate::{
     framework::MountView,
     logical::{
         ApiError, json,
-        record::{Record, kind, record},
+        record::{kind, record},
         time::{go_duration, rfc3339},
     },
     secret::{SecretBytes, random_array},
@@ -86,60 +86,7 @@ pub(super) struct Metadata {
     /// The clients that wrote and deleted the versions.
     pub authors: Authors,
 }
-
-/// Version 1 of [`Metadata`], which has no authors.
-#[derive(Encode, Decode)]
-pub(super) struct MetadataV1 {
-    id: Id,
-    created_ms: u64,
-    updated_ms: u64,
-    current_version: u64,
-    first_version: u64,
-    max_versions: u64,
-    cas_required: bool,
-    delete_version_after_s: i64,
-    custom: Option<BTreeMap<String, String>>,
-    versions: Vec<VersionMeta>,
-}
-record!(MetadataV1, KV2_META);
-
-impl Record for Metadata {
-    type Previous = MetadataV1;
-    const FEATURE_LEVEL: u32 = 4;
-
-    fn upgrade(old: MetadataV1) -> Self {
-        Self {
-            id: old.id,
-            created_ms: old.created_ms,
-            updated_ms: old.updated_ms,
-            current_version: old.current_version,
-            first_version: old.first_version,
-            max_versions: old.max_versions,
-            cas_required: old.cas_required,
-            delete_version_after_s: old.delete_version_after_s,
-            custom: old.custom,
-            versions: old.versions,
-            authors: Authors::default(),
-        }
-    }
-
-    /// Drops the authors, because writes must go on during an upgrade.
-    fn downgrade(&self) -> Option<MetadataV1> {
-        let new = self.clone();
-        Some(MetadataV1 {
-            id: new.id,
-            created_ms: new.created_ms,
-            updated_ms: new.updated_ms,
-            current_version: new.current_version,
-            first_version: new.first_version,
-            max_versions: new.max_versions,
-            cas_required: new.cas_required,
-            delete_version_after_s: new.delete_version_after_s,
-            custom: new.custom,
-            versions: new.versions,
-        })
-    }
-}
+record!(Metadata, KV2_META, 2);
 
 /// Versions that are deleted for clients, but whose data still has to be deleted.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
@@ -449,17 +396,18 @@ fn meta_path<'a>(key: &[&'a str]) -> Vec<&'a str> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::logical::record::Record;
 
     #[test]
     fn times_survive_storage_as_differences() {
         let mut meta = Metadata::new(1_700_000_000_000);
-        let before = meta.with_relative_times().to_bytes(1).unwrap().len();
+        let before = meta.with_relative_times().to_bytes(4).unwrap().len();
         for now_ms in [1_700_000_000_000, 1_700_000_060_000, 1_600_000_000_000, u64::MAX] {
             meta.add_version(&Config::default(), now_ms);
         }
         assert_eq!(meta.with_relative_times().with_absolute_times(), meta);
         let mut fresh = Metadata::new(1_700_000_000_000);
         fresh.add_version(&Config::default(), fresh.created_ms);
-        assert_eq!(fresh.with_relative_times().to_bytes(1).unwrap().len(), before + 3);
+        assert_eq!(fresh.with_relative_times().to_bytes(4).unwrap().len(), before + 3);
     }
 }

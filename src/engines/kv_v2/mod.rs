@@ -42,7 +42,7 @@ pub struct KvV2;
 static DESCRIPTION: LazyLock<Description> = LazyLock::new(|| Description {
     name: "kv-v2",
     type_name: "kv",
-    feature_level: 1,
+    feature_level: 4,
     help: "Key/value store with versions. A write adds a version. Old versions can be read, deleted, undeleted and destroyed.",
     routes: vec![
         route("config", &[Read], Access::Token, reads(read_config)),

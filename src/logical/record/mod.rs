@@ -30,9 +30,9 @@ const CONFIG: Configuration<LittleEndian, Varint, Limit<LIMIT_BYTES>> =
 /// the previous one. Older versions are upgraded when they are read. During a rolling upgrade, a
 /// node writes the newest version that all members can read.
 pub trait Record: Encode + Decode<()> {
-    /// The type of the previous version.
+    /// The type of the previous version. The oldest version names itself.
     type Previous: Record;
-    /// The feature level of the first release that reads this version.
+    /// The feature level of the first release that reads this version. 0 if all supported ones do.
     ///
     /// The level of this release is `FEATURE_LEVEL` in `raft/src/transport/handshake.rs`.
     const FEATURE_LEVEL: u32;
@@ -45,7 +45,9 @@ pub trait Record: Encode + Decode<()> {
     fn upgrade(previous: Self::Previous) -> Self;
 
     /// Converts this version to the previous one. `None` if that would lose something.
-    fn downgrade(&self) -> Option<Self::Previous>;
+    fn downgrade(&self) -> Option<Self::Previous> {
+        None
+    }
 
     /// Encodes the record for a cluster at `feature_level`. Leaves no copy in freed memory.
     ///
@@ -73,19 +75,17 @@ pub trait Record: Encode + Decode<()> {
     /// Decodes this version of the record or an older one.
     ///
     /// # Errors
-    /// [`ApiError::Internal`] for a newer version, and for missing or additional bytes.
+    /// [`ApiError::Internal`] for an unknown version, and for missing or additional bytes.
     fn from_bytes(bytes: &[u8]) -> Result<Self, ApiError> {
         let damaged =
             |what: &str| ApiError::internal("decoding a record", &format!("{}: {what}", type_name::<Self>()));
         match *bytes {
             [] | [0, ..] => Err(damaged("no version")),
-            [version, ..] if version < Self::VERSION => Self::Previous::from_bytes(bytes).map(Self::upgrade),
-            [version, ..] if version > Self::VERSION => {
-                tracing::error!(record = type_name::<Self>(), version, "a record is from a newer release");
-                Err(ApiError::Internal(format!(
-                    "a newer release wrote a record in version {version}, but this node reads only up to version {}: upgrade this node",
-                    Self::VERSION
-                )))
+            [version, ..] if version < Self::VERSION && Self::Previous::VERSION < Self::VERSION => {
+                Self::Previous::from_bytes(bytes).map(Self::upgrade)
+            }
+            [version, ..] if version != Self::VERSION => {
+                Err(unknown_version(type_name::<Self>(), version, Self::VERSION))
             }
             _ => match bincode::decode_from_slice(&bytes[1..], CONFIG) {
                 Ok((record, used)) if 1 + used == bytes.len() => Ok(record),
@@ -96,26 +96,41 @@ pub trait Record: Encode + Decode<()> {
     }
 }
 
-/// Implements [`Record`] for version 1 of a type: `record!(User);`.
+/// Returns the error for a record whose `version` is above the newest or below the oldest `known` one.
+fn unknown_version(record: &str, version: u8, known: u8) -> ApiError {
+    ApiError::Internal(if version > known {
+        tracing::error!(record, version, "a record is from a newer release");
+        format!(
+            "a newer release wrote a record in version {version}, but this node reads only up to version {known}: upgrade this node"
+        )
+    } else {
+        tracing::error!(record, version, "a record is from a release that is too old");
+        format!(
+            "an older release wrote a record in version {version}, but this node reads only from version {known} on: use the release that wrote it"
+        )
+    })
+}
+
+/// Implements [`Record`] for the oldest version of a type: `record!(User);`.
 ///
-/// A second argument names another [`kind`] than `ENGINE`: `record!(TokenRecord, TOKEN);`.
+/// A second argument names another [`kind`] than `ENGINE`: `record!(Lease, LEASE);`. A third one is
+/// the number of the version, if that is not 1.
 macro_rules! record {
     ($type:ty) => {
         $crate::logical::record::record!($type, ENGINE);
     };
     ($type:ty, $kind:ident) => {
+        $crate::logical::record::record!($type, $kind, 1);
+    };
+    ($type:ty, $kind:ident, $version:literal) => {
         impl $crate::logical::record::Record for $type {
             type Previous = Self;
             const FEATURE_LEVEL: u32 = 0;
-            const VERSION: u8 = 1;
+            const VERSION: u8 = $version;
             const KIND: $crate::barrier::RecordType = $crate::logical::record::kind::$kind;
 
             fn upgrade(previous: Self) -> Self {
                 previous
-            }
-
-            fn downgrade(&self) -> Option<Self> {
-                None
             }
         }
     };
@@ -140,7 +155,7 @@ pub(crate) mod tests {
     }
     record!(PetV1, TOKEN_ROLE);
 
-    /// A record with two versions. The second one needs feature level 3.
+    /// A record with two versions. The second one needs feature level 5.
     #[derive(Debug, PartialEq, Encode, Decode)]
     pub struct Pet {
         pub name: String,
@@ -149,7 +164,7 @@ pub(crate) mod tests {
 
     impl Record for Pet {
         type Previous = PetV1;
-        const FEATURE_LEVEL: u32 = 3;
+        const FEATURE_LEVEL: u32 = 5;
 
         fn upgrade(PetV1 { name }: PetV1) -> Self {
             Self { name, age: None }
@@ -166,7 +181,7 @@ pub(crate) mod tests {
 
     #[test]
     fn newest_version_is_written_at_its_feature_level() {
-        assert_eq!(*rex(Some(7)).to_bytes(3).unwrap(), *b"\x02\x03Rex\x01\x07");
+        assert_eq!(*rex(Some(7)).to_bytes(5).unwrap(), *b"\x02\x03Rex\x01\x07");
         assert_eq!(Pet::from_bytes(b"\x02\x03Rex\x01\x07"), Ok(rex(Some(7))));
     }
 
@@ -178,19 +193,30 @@ pub(crate) mod tests {
 
     #[test]
     fn older_version_is_written_while_a_member_needs_it() {
-        assert_eq!(*rex(None).to_bytes(2).unwrap(), *b"\x01\x03Rex");
+        assert_eq!(*rex(None).to_bytes(4).unwrap(), *b"\x01\x03Rex");
     }
 
     #[test]
     fn value_that_a_member_cannot_read_is_refused() {
-        let Err(ApiError::Invalid(text)) = rex(Some(7)).to_bytes(2) else { panic!("it was not refused") };
-        assert!(text.contains("feature level 2, and this needs level 3: upgrade all nodes"), "{text}");
+        let Err(ApiError::Invalid(text)) = rex(Some(7)).to_bytes(4) else { panic!("it was not refused") };
+        assert!(text.contains("feature level 4, and this needs level 5: upgrade all nodes"), "{text}");
     }
 
     #[test]
     fn newer_version_names_the_remedy() {
         let text = PetV1::from_bytes(b"\x02\x03Rex\x00").unwrap_err().to_string();
         assert!(text.contains("version 2") && text.ends_with("upgrade this node"), "{text}");
+    }
+
+    #[test]
+    fn version_below_the_oldest_one_is_refused() {
+        #[derive(Debug, PartialEq, Encode, Decode)]
+        struct Name(String);
+        record!(Name, ENGINE, 2);
+
+        assert_eq!(Name::from_bytes(b"\x02\x03Rex"), Ok(Name("Rex".to_owned())));
+        let text = Name::from_bytes(b"\x01\x03Rex").unwrap_err().to_string();
+        assert!(text.contains("an older release wrote a record in version 1"), "{text}");
     }
 
     #[test]
@@ -203,6 +229,6 @@ pub(crate) mod tests {
     #[test]
     fn encoding_allocates_only_its_result() {
         let pet = Pet { name: "x".repeat(100_000), age: None };
-        assert_eq!(allocation_counter::measure(|| drop(pet.to_bytes(3))).count_total, 1);
+        assert_eq!(allocation_counter::measure(|| drop(pet.to_bytes(5))).count_total, 1);
     }
 }

@@ -160,7 +160,7 @@ impl Exchange<'_> {
 /// A verified message of another cluster.
 struct Claim {
     lineage: Lineage,
-    /// The address that the sender has called. Earlier releases do not send it.
+    /// The address that the sender has called. `None` if it is missing or its MAC is wrong.
     address: Option<String>,
 }
 

@@ -166,7 +166,7 @@ mod tests {
             cluster_addr: "127.0.0.1:8201".into(),
             api_addr: "https://127.0.0.1:8200".into(),
             voter: true,
-            feature_level: 1,
+            feature_level: 4,
             joined_ms: 5,
         };
         let members = (1..=3).map(member).collect();

@@ -264,7 +264,7 @@ pub fn reset_durable_tail(dir: &DataDir) -> Result<(), StorageError> {
 /// Checks that a directory does not hold the storage of Vault or OpenBao. Writes nothing.
 ///
 /// Such a directory would look empty, and a script that initializes it would overwrite the file
-/// with the unseal keys of that vault. A node that an earlier release initialized there still starts.
+/// with the unseal keys of that vault. A node that already has its identity there starts.
 ///
 /// # Errors
 /// [`StorageError::VaultData`].
@@ -321,9 +321,7 @@ pub fn read_format(dir: &Path) -> Result<Option<LogEngineName>, StorageError> {
             });
         }
     }
-    // The first directories of this format have no second line.
-    let Some(line) = lines.next() else { return Ok(Some(LogEngineName::Segments)) };
-    let engine = line.strip_prefix(LOG_ENGINE_LINE).and_then(|name| name.parse().ok());
+    let engine = lines.next().and_then(|line| line.strip_prefix(LOG_ENGINE_LINE)?.parse().ok());
     let unknown = || StorageError::damaged(format!("{} names no known log engine", path.display()));
     engine.ok_or_else(unknown).map(Some)
 }
@@ -393,7 +391,7 @@ mod tests {
         let error = open(Some(LogEngineName::Sled)).expect_err("another one").to_string();
         assert!(error.contains("raft rebuild") && error.contains("snapshot"), "{error}");
         fs::write(base.path().join("FORMAT"), "keystead-data 6\n").expect("write");
-        assert_eq!(open(None).expect("written before there was a choice"), LogEngineName::Segments);
+        assert!(open(None).expect_err("no engine").to_string().contains("names no known log engine"));
         fs::write(base.path().join("FORMAT"), "keystead-data 6\nlog-engine rocksdb\n").expect("write");
         assert!(matches!(open(None), Err(StorageError::Damaged { .. })));
     }

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use super::{
     CHUNK_BYTES, Manifest,
     stream::{Item, Items},
-    writer::{END, FIRST_FORMAT, FORMAT, HASH_BYTES, MAGIC, MANIFEST_LIMIT},
+    writer::{END, FORMAT, HASH_BYTES, MAGIC, MANIFEST_LIMIT},
 };
 use crate::{
     error::StorageError,
@@ -68,11 +68,8 @@ pub struct SnapshotReader<R> {
 impl<R: Read> SnapshotReader<R> {
     /// Reads the header and the manifest of a snapshot.
     ///
-    /// In format 1 the digest was computed differently. For such a snapshot only the hashes of the
-    /// chunks are compared.
-    ///
     /// # Errors
-    /// [`StorageError::Damaged`] if it is not a snapshot or is truncated,
+    /// [`StorageError::Damaged`] if it is not a snapshot, is truncated or has an older format,
     /// [`StorageError::NewerFormat`] if a newer release wrote it, [`StorageError::Io`] if it cannot
     /// be read.
     pub fn begin(mut input: R) -> Result<Self, StorageError> {
@@ -86,8 +83,11 @@ impl<R: Read> SnapshotReader<R> {
             let path = "snapshot".into();
             return Err(StorageError::NewerFormat { path, found: found.into(), known: FORMAT.into() });
         }
+        if found < FORMAT {
+            return Err(damaged(&format!("its format is {found}, and this release reads only {FORMAT}")));
+        }
         let size = u32::from_be_bytes([header[6], header[7], header[8], header[9]]) as usize;
-        if found < FIRST_FORMAT || size > MANIFEST_LIMIT {
+        if size > MANIFEST_LIMIT {
             return Err(damaged("its header is invalid"));
         }
         let mut manifest = vec![0; size];
@@ -110,7 +110,7 @@ impl<R: Read> SnapshotReader<R> {
             lanes: LtHash::default(),
             last_key: Vec::new(),
             dedup,
-            trusted: found < FORMAT,
+            trusted: false,
             ended: false,
         })
     }

@@ -9,11 +9,7 @@ pub const CHUNK_BYTES: usize = 64 * 1024;
 /// First bytes of a snapshot.
 pub(super) const MAGIC: &[u8; 5] = b"KSNAP";
 /// Version number of the snapshot format.
-///
-/// Format 1 had the same layout, but a digest that was computed differently.
 pub(super) const FORMAT: u8 = 2;
-/// Oldest format of a snapshot that can be restored.
-pub(super) const FIRST_FORMAT: u8 = 1;
 /// Size in bytes of what comes before the manifest of a snapshot.
 pub(super) const HEADER_BYTES: usize = MAGIC.len() + 1 + 4;
 /// Bytes that mark the end of the chunks of a snapshot.

@@ -478,7 +478,7 @@ fn a_manifest_with_impossible_numbers_is_rejected() {
 
 /// The digest was computed differently in format 1.
 #[test]
-fn a_snapshot_of_format_1_is_read_without_its_digest() {
+fn a_snapshot_with_another_digest_or_format_is_refused() {
     let dir = tempfile::tempdir().expect("tempdir");
     let state = open(dir.path());
     state.apply((1..=100).map(busy).collect()).expect("apply");
@@ -506,7 +506,7 @@ fn a_snapshot_of_format_1_is_read_without_its_digest() {
     let (rows, digest) = (file.manifest().rows, file.manifest().digest);
     assert_eq!(with(2, digest).expect("as it was written"), rows);
     assert!(with(2, [7; 32]).expect_err("another digest").to_string().contains("digest"));
-    assert_eq!(with(1, [7; 32]).expect("of the first format"), rows);
+    assert!(with(1, digest).expect_err("an older format").to_string().contains("its format is 1"));
     assert!(matches!(with(3, digest), Err(StorageError::NewerFormat { found: 3, known: 2, .. })));
 }
 

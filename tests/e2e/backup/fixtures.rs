@@ -1,4 +1,4 @@
-//! The snapshot and the data directory of an earlier release keep working. See `tests/fixtures`.
+//! The snapshot and the data directory of the oldest supported format keep working. See `tests/fixtures`.
 
 use std::{
     fs::File,
@@ -14,7 +14,7 @@ use crate::common::one_node;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The commits that wrote a fixture.
-const COMMITS: [&str; 2] = ["0777fd3", "6e1e4078"];
+const COMMITS: [&str; 1] = ["6e1e4078"];
 
 fn file(commit: &str, name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures").join(commit).join(name)
@@ -65,12 +65,10 @@ async fn unseal_and_use(cluster: &Cluster, commit: &str) {
     let unwrapped = put("sys/wrapping/unwrap", json!({ "token": text("wrapping_token") })).await;
     assert_eq!(unwrapped.data()["mount"], "v1");
 
-    if fixture.get("ciphertext").is_some() {
-        let decrypted = put("transit/decrypt/orders", json!({ "ciphertext": text("ciphertext") })).await;
-        assert_eq!(decrypted.data()["plaintext"], "aGVsbG8=");
-        let signed = json!({ "input": "aGVsbG8=", "signature": text("signature") });
-        assert_eq!(put("transit/verify/signer", signed).await.data()["valid"], true);
-    }
+    let decrypted = put("transit/decrypt/orders", json!({ "ciphertext": text("ciphertext") })).await;
+    assert_eq!(decrypted.data()["plaintext"], "aGVsbG8=");
+    let signed = json!({ "input": "aGVsbG8=", "signature": text("signature") });
+    assert_eq!(put("transit/verify/signer", signed).await.data()["valid"], true);
 
     let mut tokens = vec![text("service_token"), text("batch_token")];
     for (path, body) in [

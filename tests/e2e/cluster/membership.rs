@@ -14,6 +14,7 @@ use keystead_chaos::{
     load::{Load, WriteOutcome},
     ports, wait,
 };
+use keystead_raft::FEATURE_LEVEL;
 use serde_json::{Value, json};
 
 const TIMEOUT: Duration = Duration::from_secs(40);
@@ -226,20 +227,10 @@ async fn the_addresses_of_all_nodes_can_change_at_once() {
 
 #[tokio::test]
 async fn a_rolling_upgrade_raises_the_feature_level() {
-    let former = crate::common::former_release();
-    let program = Some(former.clone());
-    let old = three_nodes().configure(move |_, config| config.binary.clone_from(&program));
-    let cluster = Box::pin(old.ready()).await.unwrap();
-    let cleaning = json!({ "cleanup_dead_servers": true, "min_quorum": 3 });
+    let next = crate::common::next_release();
+    let cluster = Box::pin(three_nodes().ready()).await.unwrap();
+    let is_raised = || cluster.nodes().iter().any(|node| node.log().contains("feature level was raised"));
     for at in 0..3 {
-        // The leader refuses settings that members with the old release cannot read.
-        let early = put(cluster.at(at), AUTOPILOT, &cleaning).await;
-        assert_eq!(early.status, 400, "{}", early.text());
-        assert!(
-            early.errors().contains("feature level 1") && early.errors().contains("upgrade n"),
-            "{}",
-            early.text()
-        );
         let clients: Vec<_> = cluster.others(at).iter().map(|other| cluster.at(*other).client()).collect();
         let load = Load::start(&clients, 4, Duration::from_millis(5));
         // Wait for `safe-to-stop`, so that the previously upgraded node follows again.
@@ -249,8 +240,9 @@ async fn a_rolling_upgrade_raises_the_feature_level() {
         })
         .await
         .unwrap();
+        assert!(!is_raised(), "n{} still has the old release", at + 1);
         cluster.at(at).stop().await.unwrap();
-        cluster.at(at).configure(|config| config.binary = None);
+        cluster.at(at).configure(|config| config.binary = Some(next.clone()));
         Box::pin(cluster.start_and_unseal(at)).await.unwrap();
         cluster.wait_writable(at, TIMEOUT).await.unwrap();
         let history = load.stop().await;
@@ -259,8 +251,7 @@ async fn a_rolling_upgrade_raises_the_feature_level() {
         assert!(history.count(WriteOutcome::Acknowledged) > 0);
     }
     wait::until("the level to rise", TIMEOUT, || async {
-        let answer = put(cluster.at(0), AUTOPILOT, &cleaning).await;
-        if answer.status == 204 { Ok(()) } else { Err(answer.text()) }
+        if is_raised() { Ok(()) } else { Err("no leader has logged it".to_owned()) }
     })
     .await
     .unwrap();
@@ -268,23 +259,20 @@ async fn a_rolling_upgrade_raises_the_feature_level() {
     // the new feature level before. Otherwise it would start and be refused by the other members.
     cluster.at(2).get("chaos/serves").await.unwrap().expect("it was written above");
     cluster.at(2).stop().await.unwrap();
-    cluster.at(2).configure(|config| config.binary = Some(former.clone()));
+    cluster.at(2).configure(|config| config.binary = None);
     cluster.at(2).spawn().unwrap();
     assert!(!cluster.at(2).wait_for_exit(TIMEOUT).await.unwrap().success());
     let log = cluster.at(2).log();
-    assert!(
-        log.contains("this release is at feature level 1") && log.contains("at level 4 or newer"),
-        "{log}"
-    );
+    let (old, new) = (FEATURE_LEVEL, FEATURE_LEVEL + 1);
+    assert!(log.contains(&format!("this release is at feature level {old}")), "{log}");
+    assert!(log.contains(&format!("at level {new} or newer")), "{log}");
     // A new node with the old release cannot join either.
-    let mut config = cluster.new_node_config("n4").unwrap();
-    config.binary = Some(former);
-    let newcomer = cluster.node(config);
+    let newcomer = cluster.node(cluster.new_node_config("n4").unwrap());
     newcomer.start().await.unwrap();
     let unsealing = cluster.unseal(&newcomer);
     let told = wait::until("the new node to report its old release", TIMEOUT, || async {
         let log = newcomer.log();
-        if log.contains("this node is too old: its release is at feature level 1") {
+        if log.contains(&format!("this node is too old: its release is at feature level {old}")) {
             Ok(())
         } else {
             Err(log)

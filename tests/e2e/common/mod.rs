@@ -83,12 +83,12 @@ pub fn vault_program() -> PathBuf {
     )
 }
 
-/// Path of the binary with an older feature level. Cargo builds it with the tests, unless only some
+/// Path of the binary with the next feature level. Cargo builds it with the tests, unless only some
 /// targets were selected.
-pub fn former_release() -> PathBuf {
-    let former = Path::new(BINARY).with_file_name("examples/former_release");
-    assert!(former.is_file(), "build {} first: cargo build --example former_release", former.display());
-    former
+pub fn next_release() -> PathBuf {
+    let next = Path::new(BINARY).with_file_name("examples/next_release");
+    assert!(next.is_file(), "build {} first: cargo build --example next_release", next.display());
+    next
 }
 
 /// Returns whether a program is installed. If not, it skips the test and names the Debian package.

@@ -1,12 +1,11 @@
 //! Keys on a healthy cluster: which node does the work, and when all nodes see a change.
 
 use futures_util::future::join_all;
-use keystead_chaos::{Cluster, Node, wait};
+use keystead_chaos::{Cluster, Node};
 use serde_json::{Value, json};
 
 use crate::common::{
-    auto_unseal::TIMEOUT,
-    former_release, ready_cluster, test_size, three_nodes,
+    ready_cluster, test_size,
     transit::{Transit, encode},
 };
 
@@ -171,24 +170,4 @@ async fn rsa_delays_neither_logins_nor_encryptions() {
         () = quick_requests => {}
     }
     assert_eq!(cluster.leader().await.unwrap(), leader);
-}
-
-/// An older node could not read key records, or would rewrite them without some fields (rustfs#5578).
-#[tokio::test]
-async fn transit_is_refused_until_all_nodes_are_upgraded() {
-    let builder = three_nodes().configure(|_, config| config.binary = Some(former_release()));
-    let cluster = Box::pin(builder.ready()).await.unwrap();
-    let mount = json!({ "type": "transit" });
-    let enable = || cluster.at(0).call("POST", "sys/mounts/transit", Some(&mount));
-    for at in 0..3 {
-        let early = enable().await.unwrap();
-        assert!(early.status == 400 && early.errors().contains("upgrade all nodes"), "{}", early.text());
-        cluster.at(at).stop().await.unwrap();
-        cluster.at(at).configure(|config| config.binary = None);
-        Box::pin(cluster.start_and_unseal(at)).await.unwrap();
-        cluster.wait_writable(at, TIMEOUT).await.unwrap();
-    }
-    wait::until("the engine to be accepted", TIMEOUT, || async { enable().await?.ok() }).await.unwrap();
-    let ciphertext = Transit::on(cluster.at(1)).encrypt("k", "text").await;
-    assert_eq!(Transit::on(cluster.at(2)).decrypt("k", &ciphertext).await, "text");
 }

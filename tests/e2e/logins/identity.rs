@@ -453,41 +453,6 @@ async fn audit_entries_name_the_entity() {
 }
 
 #[tokio::test]
-async fn tokens_from_before_an_upgrade_work_without_an_entity() {
-    let former = Path::new(crate::common::BINARY).with_file_name("examples/former_release");
-    assert!(former.is_file(), "build {} first: cargo build --example former_release", former.display());
-    let old = one_node().configure(move |_, config| config.binary = Some(former.clone()));
-    let cluster = Box::pin(old.ready()).await.unwrap();
-    let root = client(&cluster, 0);
-    enable_approle(&root, "a").await;
-    let (token, id) = login(&root, "a", json!({})).await;
-    assert_eq!(id, "");
-    let early = root.call("POST", "identity/entity", Some(&json!({}))).await.unwrap();
-    let rules = r#"path "a/{{identity.entity.name}}" {
-                     policy = "read"
-                     allow_slashes_in_identity_templates = true
-                   }"#;
-    let slashes = root.call("POST", "sys/policies/acl/a", Some(&json!({ "policy": rules }))).await.unwrap();
-    assert!(slashes.errors().contains("upgrade all nodes"), "{}", slashes.text());
-    cluster.at(0).stop().await.unwrap();
-    cluster.at(0).configure(|config| config.binary = None);
-    Box::pin(cluster.start_and_unseal(0)).await.unwrap();
-    cluster.wait_writable(0, TIMEOUT).await.unwrap();
-    let root = client(&cluster, 0);
-    wait::until("a login with an entity", TIMEOUT, || async {
-        let (_, id) = login(&root, "a", json!({})).await;
-        if id.is_empty() { Err("it has none".to_owned()) } else { Ok(()) }
-    })
-    .await
-    .unwrap();
-    assert_eq!(
-        post(&root.with_token(token), "auth/token/renew-self", json!({})).await["auth"]["entity_id"],
-        ""
-    );
-    assert!(early.errors().contains("upgrade all nodes"), "{}", early.text());
-}
-
-#[tokio::test]
 async fn hvac_manages_identities_on_three_nodes() {
     let Some(python) = venv_program("python") else { return };
     let cluster = ready_cluster().await;

@@ -176,13 +176,8 @@ async fn a_drill_above_its_limit_fails() {
     assert!(place.pages()[0].contains("<b>FAILED</b>"));
     let log = place.results().await[0]["log"].to_string();
     assert!(log.contains("--- n3 ---") && log.contains("this node leads"), "{log}");
-    // The results of an earlier release have no verdict.
-    let old = json!({ "started": 1, "version": "0.0.1", "drills": [
-        { "drill": "node-loss", "skipped": null, "without_writes_ms": 50, "lost_writes": 0, "samples": [] },
-    ]});
-    fs::write(place.path("drills/old.json"), old.to_string()).unwrap();
     let history = place.run(&["history"], "").await.stdout;
-    assert!(history.contains("leader-kill    FAILED") && history.contains("node-loss      n/a"), "{history}");
+    assert!(history.contains("leader-kill    FAILED"), "{history}");
 }
 
 #[tokio::test]

@@ -551,10 +551,9 @@ async fn a_follower_catches_up_after_its_disk_was_full() {
     digests::assert_equal(&cluster).await;
 }
 
-/// Reads the secret `a`. The header, which once asked for old data, must have no effect.
+/// Reads the secret `a`.
 async fn read(client: &Client) -> Option<Response> {
-    let headers = [("X-Keystead-Consistency", "stale")];
-    client.send("GET", "/v1/secret/data/a", bytes::Bytes::new(), &headers).await.ok()
+    client.send("GET", "/v1/secret/data/a", bytes::Bytes::new(), &[]).await.ok()
 }
 
 #[tokio::test]

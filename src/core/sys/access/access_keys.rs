@@ -14,7 +14,6 @@ use crate::{
         RequestPath, ResponseBody,
         fields::NoFields,
         json,
-        record::upgrade_needed,
         time::rfc3339,
     },
     policy::{self, Capability},
@@ -26,8 +25,6 @@ use crate::{
     },
 };
 
-/// The feature level of the first release that has access keys.
-const FEATURE_LEVEL: u32 = 4;
 /// Maximum length of a description in bytes.
 const MAX_DESCRIPTION_BYTES: usize = 1_024;
 
@@ -55,9 +52,6 @@ struct CreateFields {
 
 fn create(call: &Call<'_>, fields: CreateFields, txn: &mut Transaction) -> HandlerResult {
     let Caller::Holder(creator) = call.caller.caller() else { return Err(ApiError::InvalidToken) };
-    if txn.feature_level() < FEATURE_LEVEL {
-        return Err(upgrade_needed(txn.feature_level(), FEATURE_LEVEL));
-    }
     if fields.ttl.is_some() {
         return Err(ApiError::invalid("ttl is not supported: an access key is valid until it is revoked"));
     }

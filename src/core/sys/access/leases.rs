@@ -125,13 +125,7 @@ fn revoke(call: &Call<'_>, sent: LeaseField, txn: &mut Transaction) -> HandlerRe
 }
 
 fn revoke_below(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> HandlerResult {
-    let (path, prefix) = (&call.request.path, rest_of_path(call));
-    // Older releases named leases by the path as the client sent it.
-    let sent = path.sent()[path.as_str().len() - prefix.len()..].trim_end_matches('/');
-    if sent != prefix {
-        revoke_prefix(sent, txn)?;
-    }
-    revoke_prefix(prefix, txn)
+    revoke_prefix(rest_of_path(call), txn)
 }
 
 fn tidy(_: &Call<'_>, _: NoFields, _: &mut Transaction) -> HandlerResult {

@@ -14,13 +14,13 @@ use crate::{
         registry,
     },
     framework::{EngineRequest, MountView, list_response},
-    identity::{self, Store},
+    identity::Store,
     logical::{
         ApiError, Auth, HandlerResult, Logical,
         Operation::{Delete, List, Read, Update},
         Request, ResponseBody,
         fields::{NoFields, Ttl},
-        record::{kind, upgrade_needed},
+        record::kind,
         time::rfc3339,
     },
     policy,
@@ -272,9 +272,6 @@ fn with_identity(
 
 /// Returns the id of the entity that has an alias at `auth/token`. Creates it if there is none.
 fn entity_of_alias(call: &Call<'_>, alias: &str, txn: &mut Transaction) -> Result<String, ApiError> {
-    if txn.feature_level() < identity::FEATURE_LEVEL {
-        return Err(upgrade_needed(txn.feature_level(), identity::FEATURE_LEVEL));
-    }
     let table = call.core.mounts.table(&call.unsealed.barrier, txn)?;
     let mount = table.at("auth/token/").ok_or_else(|| ApiError::NoRoute("auth/token/".to_owned()))?;
     match Store::new(txn).entity_for_alias(&mount.accessor, alias) {

@@ -75,7 +75,6 @@ pub struct DrillRun {
     /// Version of Keystead that ran the drills.
     pub version: String,
     /// Whether the drill ran on a running cluster.
-    #[serde(default)]
     pub live: bool,
     /// The drills in the order in which they ran.
     pub drills: Vec<Measurement>,
