@@ -471,7 +471,7 @@ mod tests {
     }
 
     #[test]
-    fn case_31_a_missing_beginning_is_detected() {
+    fn a_missing_beginning_is_detected() {
         let (all, head) = lines([1; 32], [1; 8], 6);
         let (next, next_head) = lines([1; 32], [2; 8], 2);
         let check = |allow: bool, lines: &[String]| {
@@ -496,7 +496,7 @@ mod tests {
     }
 
     #[test]
-    fn case_31_nothing_is_proved_without_entries_or_heads() {
+    fn nothing_is_proved_without_entries_or_heads() {
         let (all, head) = lines([1; 32], [1; 8], 6);
         for heads in [vec![], vec![head]] {
             assert_eq!(verdict([1; 32], heads.clone(), &[]).fault, Some((0, Fault::Empty)));
@@ -535,7 +535,7 @@ mod tests {
     }
 
     #[test]
-    fn case_31_every_change_of_a_file_is_detected() {
+    fn every_change_of_a_file_is_detected() {
         let (all, head) = lines([1; 32], [1; 8], 6);
         let fault = |lines: &[String]| verdict([1; 32], vec![head.clone()], lines).fault;
         let mut removed = all.clone();

@@ -75,7 +75,7 @@ async fn ask(node: &TestNode, token: &str, operation: Operation, path: &str, bod
 }
 
 #[tokio::test]
-async fn case_10_audit_devices_receive_no_secrets() {
+async fn audit_devices_receive_no_secrets() {
     let dir = tempfile::tempdir().unwrap();
     let place = |name: &str| dir.path().join(name);
     let syslog = UnixDatagram::bind(place("syslog")).unwrap();
@@ -219,7 +219,7 @@ fn contents(directory: &Path) -> Vec<(String, Vec<u8>)> {
 }
 
 #[tokio::test]
-async fn case_12_file_devices_write_only_below_audit_directory() {
+async fn file_devices_write_only_below_audit_directory() {
     let dir = tempfile::tempdir().unwrap();
     let (inside, outside) = (dir.path().join("audit"), dir.path().join("outside"));
     std::fs::create_dir_all(inside.join("folder")).unwrap();
@@ -335,7 +335,7 @@ async fn an_audit_file_may_have_any_path() {
 }
 
 #[tokio::test]
-async fn case_12_files_of_other_programs_are_not_changed() {
+async fn files_of_other_programs_are_not_changed() {
     let dir = tempfile::tempdir().unwrap();
     let place = |name: &str| dir.path().join(name);
     let vault = r#"{"time":"2026-11-23T13:13:14Z","type":"request","auth":{},"request":{}}"#;
@@ -375,7 +375,7 @@ async fn case_12_files_of_other_programs_are_not_changed() {
 }
 
 #[tokio::test]
-async fn case_12_audit_files_contain_no_shell_commands() {
+async fn audit_files_contain_no_shell_commands() {
     let dir = tempfile::tempdir().unwrap();
     let (node, _standby) = node_without_audit_directory(&dir.path().join("data"));
     let file = dir.path().join("profile.sh");

@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn case_25_challenge_is_valid_once() {
+    fn challenge_is_valid_once() {
         let challenges = ChallengeIssuer::default();
         let now = Instant::now();
         let challenge = challenges.issue(now);
@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn case_25_challenge_expires_after_a_minute() {
+    fn challenge_expires_after_a_minute() {
         let challenges = ChallengeIssuer::default();
         let now = challenges.began + Duration::from_secs(3_600);
         let (early, late) = (challenges.issue(now), challenges.issue(now));
@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn case_09_many_challenges_use_no_memory_and_displace_none() {
+    fn many_challenges_use_no_memory_and_displace_none() {
         let challenges = ChallengeIssuer::default();
         let now = Instant::now();
         let first = challenges.issue(now);

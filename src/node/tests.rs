@@ -300,7 +300,7 @@ async fn new_root_key_is_used_from_its_log_entry_on() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn case_27_changed_seal_configuration_does_not_unseal() {
+async fn changed_seal_configuration_does_not_unseal() {
     let f = fixture().await;
     let out = init(&f.node).await;
     unseal_all(&f.node, &out).await;

@@ -114,7 +114,7 @@ fn the_most_specific_rule_applies() {
 }
 
 #[test]
-fn case_02_deny_takes_precedence_over_a_broader_list() {
+fn deny_takes_precedence_over_a_broader_list() {
     for text in [
         r#"path "x/*" { capabilities = ["deny"] } path "+" { capabilities = ["list"] }"#,
         r#"path "x/*" { capabilities = ["deny"] } path "*" { capabilities = ["list"] }"#,
@@ -339,7 +339,7 @@ fn rules_can_require_wrapping() {
 }
 
 #[test]
-fn case_03_template_values_never_widen_a_policy() {
+fn template_values_never_widen_a_policy() {
     let text = r#"path "secret/{{identity.entity.id}}/*" { capabilities = ["read"] }
                   path "open/{{ identity.entity.metadata.team }}" { capabilities = ["read"] }"#;
     let policy = Arc::new(Policy::parse("p", text).unwrap());

@@ -118,7 +118,7 @@ fn operand(text: &str) -> &str {
 }
 
 #[test]
-fn case_17_secrets_are_not_compared_with_operators() {
+fn secrets_are_not_compared_with_operators() {
     assert_eq!(secret_operands("if answer.mac == expected {"), ["answer.mac"]);
     assert_eq!(
         secret_operands("root.expose() == x && given_token != self.0"),
@@ -136,7 +136,7 @@ fn case_17_secrets_are_not_compared_with_operators() {
 
 /// Branches and tables make the duration depend on the operands. Both need one of these tokens.
 #[test]
-fn case_17_share_arithmetic_has_no_branch_and_no_index() {
+fn share_arithmetic_has_no_branch_and_no_index() {
     let (_, text) = sources("src/seal").into_iter().find(|(path, _)| path.ends_with("gf256.rs")).unwrap();
     let code =
         text.lines().filter(|line| !line.trim_start().starts_with("//")).collect::<Vec<_>>().join("\n");

@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn case_10_panic_message_is_not_logged() {
+    fn panic_message_is_not_logged() {
         let reported = Arc::new(parking_lot::Mutex::new(Vec::new()));
         let (own, seen) = (std::thread::current().id(), reported.clone());
         // Panics of other tests are handled as before.

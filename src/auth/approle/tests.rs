@@ -212,7 +212,7 @@ async fn client_address_is_checked_by_role_and_secret_id() {
 }
 
 #[tokio::test]
-async fn case_04_login_never_creates_a_root_token() {
+async fn login_never_creates_a_root_token() {
     let node = leader();
     enable(&node).await;
     for spelling in ["root", "ROOT", " Root ", "a,root"] {

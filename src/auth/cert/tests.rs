@@ -81,7 +81,7 @@ async fn client_logs_in_with_a_known_certificate_or_ca() {
 }
 
 #[tokio::test]
-async fn case_16_forged_or_different_certificate_is_refused() {
+async fn forged_or_different_certificate_is_refused() {
     let node = leader();
     node.write("sys/auth/cert", r#"{"type":"cert"}"#).await.unwrap();
     let ca = new_ca("ca");

@@ -60,7 +60,7 @@ async fn user_logs_in_with_username_and_password() {
 }
 
 #[tokio::test]
-async fn case_14_all_notations_of_a_name_share_one_lockout() {
+async fn all_notations_of_a_name_share_one_lockout() {
     let (leader, standby) = cluster();
     enable(&leader).await;
     for name in ["ana", "ANA", " ana", "Ana ", "aNA"] {
@@ -158,7 +158,7 @@ async fn token_type_of_the_mount_overrides_that_of_the_user() {
 }
 
 #[tokio::test]
-async fn case_13_logins_do_not_reveal_which_users_exist() {
+async fn logins_do_not_reveal_which_users_exist() {
     let node = leader();
     enable(&node).await;
     // More failed logins than a lockout takes. They do not prolong it.

@@ -1,5 +1,5 @@
-//! Tests for known vulnerabilities of similar systems that concern tokens, leases and logins. The
-//! numbers are those of `docs/threat-model.md`.
+//! Tests for known vulnerabilities of similar systems that concern tokens, leases and logins.
+//! `docs/threat-model.md` lists them.
 
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ fn data(answer: Result<ResponseBody, ApiError>) -> Value {
 }
 
 #[tokio::test]
-async fn case_04_role_with_any_spelling_of_root_needs_a_root_token() {
+async fn role_with_any_spelling_of_root_needs_a_root_token() {
     let node = leader();
     policy(&node, "ops", r#"path "auth/token/*" { capabilities = ["create", "update", "delete", "sudo"] }"#)
         .await;
@@ -47,7 +47,7 @@ async fn case_04_role_with_any_spelling_of_root_needs_a_root_token() {
 }
 
 #[tokio::test]
-async fn case_18_failed_login_writes_nothing() {
+async fn failed_login_writes_nothing() {
     let node = leader();
     let root = root(&node);
     for (path, body) in [
@@ -87,7 +87,7 @@ async fn case_18_failed_login_writes_nothing() {
 }
 
 #[tokio::test]
-async fn case_18_routes_for_cluster_members_refuse_clients() {
+async fn routes_for_cluster_members_refuse_clients() {
     let (leader, standby) = cluster();
     let forged = json!({ "node": "n1", "heads": [
         { "device": "d", "boot": "00".repeat(8), "mac": "00".repeat(32), "seq": 9, "at_ms": 1 },
@@ -112,7 +112,7 @@ async fn case_18_routes_for_cluster_members_refuse_clients() {
 }
 
 #[tokio::test]
-async fn case_19_lease_id_or_accessor_alone_gives_no_access() {
+async fn lease_id_or_accessor_alone_gives_no_access() {
     let (leader, standby) = cluster();
     let text = r#"path "sys/leases/*" { capabilities = ["update", "list", "read"] }
                   path "auth/token/create" { capabilities = ["update"] }"#;
@@ -158,7 +158,7 @@ async fn case_19_lease_id_or_accessor_alone_gives_no_access() {
 }
 
 #[tokio::test]
-async fn case_19_secret_id_accessor_works_only_for_its_role() {
+async fn secret_id_accessor_works_only_for_its_role() {
     let node = leader();
     let root = root(&node);
     root.write("sys/auth/approle", json!({ "type": "approle" })).await.unwrap();
@@ -186,7 +186,7 @@ async fn case_19_secret_id_accessor_works_only_for_its_role() {
 }
 
 #[tokio::test]
-async fn case_21_policies_cannot_limit_listings() {
+async fn policies_cannot_limit_listings() {
     let node = leader();
     let bounded = r#"path "secret/*" { capabilities = ["list"] pagination_limit = 1 }"#;
     let refused = root(&node).write("sys/policies/acl/bounded", json!({ "policy": bounded })).await;
@@ -194,7 +194,7 @@ async fn case_21_policies_cannot_limit_listings() {
 }
 
 #[tokio::test]
-async fn case_23_revoked_tokens_stay_revoked() {
+async fn revoked_tokens_stay_revoked() {
     let (leader, standby) = cluster();
     let root = root(&leader);
     root.write("sys/auth/approle", json!({ "type": "approle" })).await.unwrap();

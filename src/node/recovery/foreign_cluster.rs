@@ -399,7 +399,7 @@ mod tests {
     }
 
     #[test]
-    fn case_25_recorded_message_is_refused_in_other_exchanges() {
+    fn recorded_message_is_refused_in_other_exchanges() {
         let made = init(&InitParams { shares: 1, threshold: 1, now_ms: 1 }).unwrap();
         let cluster = ClusterName { id: String::new(), name: String::new() };
         let keys = VaultKeys::new(&made.seal_config, made.root_key, Keyring::generate(0), &cluster);

@@ -76,7 +76,7 @@ async fn manually_named_nodes_are_limited_and_do_not_prevent_init() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn case_25_claim_of_another_cluster_is_accepted_once() {
+async fn claim_of_another_cluster_is_accepted_once() {
     let f = fixture().await;
     let out = init(&f.node).await;
     unseal_all(&f.node, &out).await;

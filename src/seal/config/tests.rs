@@ -304,7 +304,7 @@ fn invalid_sets_of_shares_do_not_unseal() {
 }
 
 #[test]
-fn case_27_modified_configuration_does_not_unseal() {
+fn modified_configuration_does_not_unseal() {
     let made = made();
     let enough = points(&made.shares[..3]);
     let kek = Kek::from_bytes(&combine(&enough).unwrap());
@@ -327,7 +327,7 @@ fn case_27_modified_configuration_does_not_unseal() {
 }
 
 #[test]
-fn case_27_old_shares_do_not_unseal_a_new_generation() {
+fn old_shares_do_not_unseal_a_new_generation() {
     let first = made();
     let (second, shares) =
         create_shamir_config(first.seal_config.vault_id, 2, &RootKey::random(), &PARAMS).unwrap();

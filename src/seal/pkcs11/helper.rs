@@ -112,14 +112,14 @@ mod tests {
 
     /// A process has only one panic hook, so this test runs itself in a child process.
     #[test]
-    fn case_10_helper_panic_is_logged_without_its_message() {
+    fn helper_panic_is_logged_without_its_message() {
         const PANICS: &str = "KEYSTEAD_TEST_HELPER_PANICS";
         let value = "canary-helper-91c4";
         if std::env::var_os(PANICS).is_some() {
             protect();
             panic!("cannot work with {value}");
         }
-        let name = "seal::pkcs11::helper::tests::case_10_helper_panic_is_logged_without_its_message";
+        let name = "seal::pkcs11::helper::tests::helper_panic_is_logged_without_its_message";
         let mut command = std::process::Command::new(std::env::current_exe().unwrap());
         let output = command.args(["--exact", name, "--nocapture"]).env(PANICS, "1").output().unwrap();
         let told = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();

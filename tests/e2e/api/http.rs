@@ -61,7 +61,7 @@ async fn ambiguous_paths_are_refused() {
 }
 
 #[tokio::test]
-async fn case_08_hostile_bodies_are_refused_without_an_echo() {
+async fn hostile_bodies_are_refused_without_an_echo() {
     let cluster = one_ready().await;
     let node = cluster.at(0);
     let client = node.client();
@@ -155,7 +155,7 @@ async fn http_methods_are_answered_as_in_vault() {
 }
 
 #[tokio::test]
-async fn case_08_headers_are_limited_as_in_vault() {
+async fn headers_are_limited_as_in_vault() {
     let cluster = one_ready().await;
     let huge = format!("X-Huge: {}\r\n", "x".repeat(2 << 20));
     let (got, answer) = raw_request(&cluster, "GET /v1/secret/data/a", &huge, b"").await;
@@ -195,7 +195,7 @@ async fn plain_http_to_the_tls_port_gets_a_clear_error() {
 }
 
 #[tokio::test]
-async fn case_08_garbage_and_slow_clients_do_not_block_others() {
+async fn garbage_and_slow_clients_do_not_block_others() {
     let cluster = one_ready().await;
     let node = cluster.at(0);
     let before = resident_kib(node.pid()).unwrap();
@@ -240,7 +240,7 @@ async fn forwarded_responses_are_identical() {
 }
 
 #[tokio::test]
-async fn case_08_bodies_that_never_arrive_take_no_memory() {
+async fn bodies_that_never_arrive_take_no_memory() {
     let cluster = one_ready().await;
     let node = cluster.at(0);
     let before = resident_kib(node.pid()).unwrap();

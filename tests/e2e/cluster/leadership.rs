@@ -92,7 +92,7 @@ async fn a_stopping_leader_answers_all_pending_requests() {
 }
 
 #[tokio::test]
-async fn case_06_step_down_needs_permission_and_a_successor() {
+async fn step_down_needs_permission_and_a_successor() {
     let cluster = ready_cluster().await;
     let leader = cluster.leader().await.unwrap();
     let others = cluster.others(leader);

@@ -28,7 +28,7 @@ async fn steal(cluster: &Cluster) -> (usize, PathBuf) {
 }
 
 #[tokio::test]
-async fn case_26_a_clone_next_to_its_original_is_refused() {
+async fn a_clone_next_to_its_original_is_refused() {
     let cluster = ready_cluster().await;
     cluster.at(0).put("kept", &json!({ "n": 1 })).await.unwrap();
     let (stolen, copy) = steal(&cluster).await;
@@ -66,7 +66,7 @@ async fn case_26_a_clone_next_to_its_original_is_refused() {
 }
 
 #[tokio::test]
-async fn case_26_a_stolen_sealed_disk_cannot_serve_or_lead() {
+async fn a_stolen_sealed_disk_cannot_serve_or_lead() {
     let cluster = ready_cluster().await;
     let (stolen, copy) = steal(&cluster).await;
     let attacker = Attacker::with_stolen(&copy, &cluster.at(stolen).config());
@@ -101,7 +101,7 @@ async fn case_26_a_stolen_sealed_disk_cannot_serve_or_lead() {
 }
 
 #[tokio::test]
-async fn case_26_a_sealed_clone_does_not_get_the_new_root_key() {
+async fn a_sealed_clone_does_not_get_the_new_root_key() {
     let mut cluster = ready_cluster().await;
     let (stolen, copy) = steal(&cluster).await;
     let node = cluster.at(stolen);
@@ -130,7 +130,7 @@ async fn case_26_a_sealed_clone_does_not_get_the_new_root_key() {
 }
 
 #[tokio::test]
-async fn case_26_a_stolen_disk_cannot_unseal_other_nodes() {
+async fn a_stolen_disk_cannot_unseal_other_nodes() {
     let cluster = ready_cluster().await;
     let (stolen, copy) = steal(&cluster).await;
     let attacker = Attacker::with_stolen(&copy, &cluster.at(stolen).config());
@@ -149,7 +149,7 @@ async fn case_26_a_stolen_disk_cannot_unseal_other_nodes() {
 }
 
 #[tokio::test]
-async fn case_29_a_removed_member_loses_its_connections() {
+async fn a_removed_member_loses_its_connections() {
     let cluster = ready_cluster().await;
     let (stolen, copy) = steal(&cluster).await;
     let name = json!({ "server_id": cluster.at(stolen).name() });
@@ -224,7 +224,7 @@ async fn log_end(cluster: &Cluster, attacker: &Attacker, nodes: &[usize]) -> (Po
 }
 
 #[tokio::test]
-async fn case_27_replayed_log_entries_change_nothing() {
+async fn replayed_log_entries_change_nothing() {
     let cluster = Box::pin(three_nodes().ready()).await.unwrap();
     for value in ["old", "newer", "newest"] {
         cluster.at(0).put("replayed", &json!({ "value": value })).await.unwrap();
@@ -261,7 +261,7 @@ async fn case_27_replayed_log_entries_change_nothing() {
 }
 
 #[tokio::test]
-async fn case_27_a_forged_log_entry_stops_only_its_node() {
+async fn a_forged_log_entry_stops_only_its_node() {
     let cluster = ready_cluster().await;
     cluster.at(0).put("kept", &json!({ "n": 1 })).await.unwrap();
     let (stolen, copy) = steal(&cluster).await;

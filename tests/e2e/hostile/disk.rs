@@ -36,7 +36,7 @@ fn edit_seal_config(data: &std::path::Path, change: impl Fn(&mut SealConfig)) {
 }
 
 #[tokio::test]
-async fn case_27_an_edited_seal_configuration_is_refused() {
+async fn an_edited_seal_configuration_is_refused() {
     type Change = fn(&mut SealConfig);
     let changes: [(&str, Change); 4] = [
         ("its date", |config| config.created_ms ^= 1),
@@ -83,7 +83,7 @@ fn encrypted_rows(data: &std::path::Path) -> Rows {
 }
 
 #[tokio::test]
-async fn case_27_an_old_record_put_back_on_disk_is_detected() {
+async fn an_old_record_put_back_on_disk_is_detected() {
     let mut cluster = Box::pin(one_node().start()).await.unwrap();
     cluster.init(0).await.unwrap();
     cluster.unseal(cluster.at(0)).await.unwrap();
@@ -117,7 +117,7 @@ fn unencrypted_rows(data: &std::path::Path) -> Rows {
 }
 
 #[tokio::test]
-async fn case_28_old_key_records_put_back_unseal_nothing() {
+async fn old_key_records_put_back_unseal_nothing() {
     let mut cluster = Box::pin(one_node().start()).await.unwrap();
     cluster.init(0).await.unwrap();
     let node = cluster.at(0);

@@ -83,7 +83,7 @@ async fn assert_not_joined(cluster: &Cluster, node: &Node) {
 }
 
 #[tokio::test]
-async fn case_25_a_swapped_certificate_request_is_refused() {
+async fn a_swapped_certificate_request_is_refused() {
     let cluster = ready_cluster().await;
     let mut impostor = impostor(&cluster).await;
     let node = victim(&cluster, &impostor).await;
@@ -142,7 +142,7 @@ fn forged_reply(answer: &Value, cluster_id: [u8; 16], mac: &[u8]) -> Value {
 }
 
 #[tokio::test]
-async fn case_25_replies_without_the_root_key_are_refused() {
+async fn replies_without_the_root_key_are_refused() {
     let cluster = ready_cluster().await;
     let mut impostor = impostor(&cluster).await;
     let node = victim(&cluster, &impostor).await;
@@ -171,7 +171,7 @@ async fn case_25_replies_without_the_root_key_are_refused() {
 }
 
 #[tokio::test]
-async fn case_25_a_joining_node_does_not_decrypt_for_an_impostor() {
+async fn a_joining_node_does_not_decrypt_for_an_impostor() {
     let cluster = ready_cluster().await;
     let mut impostor = impostor(&cluster).await;
     let node = victim(&cluster, &impostor).await;
@@ -235,7 +235,7 @@ async fn case_25_a_joining_node_does_not_decrypt_for_an_impostor() {
 }
 
 #[tokio::test]
-async fn case_25_an_answer_is_valid_once_for_its_challenge() {
+async fn an_answer_is_valid_once_for_its_challenge() {
     let cluster = ready_cluster().await;
     let mut impostor = impostor(&cluster).await;
     let node = victim(&cluster, &impostor).await;

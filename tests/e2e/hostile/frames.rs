@@ -32,7 +32,7 @@ fn header(version: u8, kind: u8, length: u32) -> [u8; 16] {
 }
 
 #[tokio::test]
-async fn case_30_the_cluster_port_refuses_unknown_clients() {
+async fn the_cluster_port_refuses_unknown_clients() {
     let cluster = ready_cluster().await;
     let leader = cluster.leader().await.unwrap();
     let port = cluster.at(leader).config().cluster;
@@ -48,7 +48,7 @@ async fn case_30_the_cluster_port_refuses_unknown_clients() {
 }
 
 #[tokio::test]
-async fn case_30_invalid_frames_close_only_their_connection() {
+async fn invalid_frames_close_only_their_connection() {
     let cluster = ready_cluster().await;
     let (attacker, leader, port) = steal_identity(&cluster).await;
     let hello = codec::encode(&attacker.hello(Channel::Bulk));
@@ -122,7 +122,7 @@ async fn case_30_invalid_frames_close_only_their_connection() {
 }
 
 #[tokio::test]
-async fn case_30_announced_data_that_never_arrives_takes_no_memory() {
+async fn announced_data_that_never_arrives_takes_no_memory() {
     let cluster = ready_cluster().await;
     let (attacker, leader, port) = steal_identity(&cluster).await;
     let before = resident_kib(cluster.at(leader).pid()).unwrap();

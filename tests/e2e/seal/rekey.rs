@@ -76,7 +76,7 @@ async fn restart_and_unseal(cluster: &Cluster, at: usize, old: &[String], made: 
 }
 
 #[tokio::test]
-async fn case_07_only_the_new_keys_unseal_after_a_rekey() {
+async fn only_the_new_keys_unseal_after_a_rekey() {
     let mut cluster = ready_cluster().await;
     let leader = cluster.leader().await.unwrap();
     let standby = cluster.others(leader)[0];
@@ -172,7 +172,7 @@ async fn invalid_rekey_requests_change_nothing() {
 }
 
 #[tokio::test]
-async fn case_07_old_keys_are_valid_until_the_new_are_verified() {
+async fn old_keys_are_valid_until_the_new_are_verified() {
     let mut cluster = ready_cluster().await;
     let (node, old) = (cluster.at(0), threshold(&cluster));
     let body = json!({ "secret_shares": 3, "secret_threshold": 3, "require_verification": true });

@@ -1,4 +1,4 @@
-//! Case 22: without its seal configuration a vault stays sealed, and no new vault can replace it.
+//! Without its seal configuration a vault stays sealed, and no new vault can replace it.
 
 use std::{path::Path, time::Duration};
 
@@ -51,7 +51,7 @@ async fn assert_stays_sealed(node: &Node, shares: &[String], what: &str) {
 }
 
 #[tokio::test]
-async fn case_22_a_vault_without_seal_configuration_stays_sealed() {
+async fn a_vault_without_seal_configuration_stays_sealed() {
     let cluster = stopped().await;
     let node = cluster.at(0);
     let rows = replace_row(&node.data_dir(), None);
@@ -74,7 +74,7 @@ async fn case_22_a_vault_without_seal_configuration_stays_sealed() {
 }
 
 #[tokio::test]
-async fn case_22_a_missing_configured_seal_stops_the_start() {
+async fn a_missing_configured_seal_stops_the_start() {
     let cluster = stopped().await;
     let node = cluster.at(0);
     for seal in [

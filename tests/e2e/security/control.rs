@@ -1,4 +1,4 @@
-//! Case 6: sealing a node or deposing the leader requires a valid token.
+//! Sealing a node or deposing the leader requires a valid token.
 
 use crate::common::ready_cluster;
 use bytes::Bytes;
@@ -25,7 +25,7 @@ async fn leader_address(node: &keystead_chaos::Node) -> Value {
 }
 
 #[tokio::test]
-async fn case_06_seal_and_step_down_need_a_token() {
+async fn seal_and_step_down_need_a_token() {
     let cluster = ready_cluster().await;
     let leader = cluster.leader().await.unwrap();
     let led_by = leader_address(cluster.at(leader)).await;
@@ -66,7 +66,7 @@ async fn case_06_seal_and_step_down_need_a_token() {
 }
 
 #[tokio::test]
-async fn case_06_a_sealed_node_accepts_seal_without_a_token() {
+async fn a_sealed_node_accepts_seal_without_a_token() {
     let cluster = ready_cluster().await;
     let leader = cluster.leader().await.unwrap();
     let sealed = cluster.at(cluster.others(leader)[0]);

@@ -1,4 +1,4 @@
-//! Case 11: errors about invalid requests and configurations do not contain the submitted values.
+//! Errors about invalid requests and configurations do not contain the submitted values.
 
 use std::time::Duration;
 
@@ -121,7 +121,7 @@ const MALFORMED: &[(&str, &str, Option<Header>, &str)] = &[
 ];
 
 #[tokio::test]
-async fn case_11_malformed_requests_are_refused_without_an_echo() {
+async fn malformed_requests_are_refused_without_an_echo() {
     let cluster =
         Box::pin(one_node().configure(|_, config| config.log_level = "trace".into()).ready()).await.unwrap();
     let node = cluster.at(0);
@@ -207,7 +207,7 @@ const BAD_FILES: &[&str] = &[
 ];
 
 #[tokio::test]
-async fn case_11_configuration_errors_show_no_values() {
+async fn configuration_errors_show_no_values() {
     let directory = tempfile::tempdir().unwrap();
     let cli = Cli::new(BINARY.as_ref(), directory.path());
     for (number, text) in BAD_FILES.iter().enumerate() {

@@ -183,7 +183,7 @@ async fn warm_up(cluster: &Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn case_08_half_open_connections_are_limited() {
+async fn half_open_connections_are_limited() {
     let cluster = Box::pin(one_node().ready()).await.unwrap();
     let (node, api) = (cluster.at(0), cluster.at(0).api());
     warm_up(&cluster).await;
@@ -222,7 +222,7 @@ async fn case_08_half_open_connections_are_limited() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn case_08_slow_and_large_bodies_are_limited() {
+async fn slow_and_large_bodies_are_limited() {
     let cluster = Box::pin(one_node().ready()).await.unwrap();
     let (node, api) = (cluster.at(0), cluster.at(0).api());
     warm_up(&cluster).await;
@@ -304,7 +304,7 @@ fn json_bombs(size: usize) -> Vec<(&'static str, String)> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn case_08_json_bombs_and_huge_headers_are_refused() {
+async fn json_bombs_and_huge_headers_are_refused() {
     let cluster = Box::pin(one_node().ready()).await.unwrap();
     let node = cluster.at(0);
     warm_up(&cluster).await;
@@ -341,7 +341,7 @@ async fn case_08_json_bombs_and_huge_headers_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn case_08_memory_for_expanding_bodies_is_limited() {
+async fn memory_for_expanding_bodies_is_limited() {
     let cluster = Box::pin(one_node().ready()).await.unwrap();
     let node = cluster.at(0);
     warm_up(&cluster).await;
@@ -361,7 +361,7 @@ async fn case_08_memory_for_expanding_bodies_is_limited() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn case_08_unread_responses_are_discarded() {
+async fn unread_responses_are_discarded() {
     const UNREAD: &str = "keystead_api_unread_answers_total";
     let cluster = Box::pin(one_node().ready()).await.unwrap();
     let (node, api) = (cluster.at(0), cluster.at(0).api());
@@ -419,7 +419,7 @@ async fn case_08_unread_responses_are_discarded() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn case_09_a_flood_of_join_requests_disturbs_no_client() {
+async fn a_flood_of_join_requests_disturbs_no_client() {
     let cluster = ready_cluster().await;
     let leader = cluster.leader().await.unwrap();
     let (node, port) = (cluster.at(leader), cluster.at(leader).config().cluster);

@@ -319,7 +319,7 @@ fn start_script(directory: &Path, before: &str) -> PathBuf {
 }
 
 #[tokio::test]
-async fn case_10_a_crash_leaves_no_core_file() {
+async fn a_crash_leaves_no_core_file() {
     let pattern = std::fs::read_to_string("/proc/sys/kernel/core_pattern").unwrap_or_default();
     if pattern.contains(['|', '/', '%']) {
         skip(&format!("this system collects core files elsewhere ({pattern})"));

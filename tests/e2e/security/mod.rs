@@ -1,5 +1,5 @@
 //! Secrets on disks and in memory, floods, and published classes of vulnerabilities in similar
-//! systems. `docs/threat-model.md` lists the numbered cases and the location of the other tests.
+//! systems. `docs/threat-model.md` lists these classes with all their tests.
 
 mod absent_seal;
 mod control;

@@ -1,4 +1,4 @@
-//! Case 1: a path is decoded exactly once, and ambiguous paths are refused before any other check.
+//! A path is decoded exactly once, and ambiguous paths are refused before any other check.
 
 use bytes::Bytes;
 use keystead_chaos::{Cluster, Node};
@@ -79,7 +79,7 @@ async fn assert_ambiguous_paths_refused(node: &Node, token: &str) {
 }
 
 #[tokio::test]
-async fn case_01_ambiguous_paths_are_refused() {
+async fn ambiguous_paths_are_refused() {
     let cluster = ready_cluster().await;
     let leader = cluster.leader().await.unwrap();
     let token = cluster.keys().root_token.clone();
@@ -114,7 +114,7 @@ async fn assert_ambiguous_paths_refused_over_http2(cluster: &Cluster, at: usize)
 }
 
 #[tokio::test]
-async fn case_01_uninitialized_nodes_refuse_ambiguous_paths() {
+async fn uninitialized_nodes_refuse_ambiguous_paths() {
     let cluster = Box::pin(one_node().start()).await.unwrap();
     for (path, expected) in [("secret/data/a", 503), ("secret/data/a/../b", 400), ("sys/..%2finit", 400)] {
         let (status, text) = status(cluster.at(0), "GET", path, &[]).await;
@@ -123,7 +123,7 @@ async fn case_01_uninitialized_nodes_refuse_ambiguous_paths() {
 }
 
 #[tokio::test]
-async fn case_01_paths_are_decoded_once_on_every_node() {
+async fn paths_are_decoded_once_on_every_node() {
     let cluster = ready_cluster().await;
     for (at, node) in cluster.nodes().iter().enumerate() {
         let body = json!({ "data": { "through": at } });

@@ -1,5 +1,5 @@
-//! Cases 5, 23 and 32 on one cluster. Key holder operations are audited and protected by their
-//! nonce. Revoked tokens are refused on every node, including an isolated one.
+//! Key holder operations are audited and protected by their nonce. Revoked tokens are refused on
+//! every node, including an isolated one.
 
 use std::time::{Duration, Instant};
 
@@ -13,7 +13,7 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 static NO_BODY: Value = Value::Null;
 
 #[tokio::test]
-async fn case_05_23_32_revocations_hold_on_every_node() {
+async fn revocations_hold_on_every_node() {
     let cluster = Box::pin(allow_rekey_without_token(three_nodes()).with_net().ready()).await.unwrap();
     assert_key_holder_operations_are_audited_and_protected(&cluster).await;
     assert_revoked_tokens_are_refused_on_every_node(&cluster).await;

@@ -89,7 +89,7 @@ async fn send_invalid_requests(cluster: &Cluster) {
 }
 
 #[tokio::test]
-async fn case_10_disks_and_logs_contain_no_secret() {
+async fn disks_and_logs_contain_no_secret() {
     let cluster = Box::pin(three_nodes().configure(|_, config| config.log_level = "trace".into()).ready())
         .await
         .unwrap();

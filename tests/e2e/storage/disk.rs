@@ -557,7 +557,7 @@ async fn read(client: &Client) -> Option<Response> {
 }
 
 #[tokio::test]
-async fn case_32_a_lagging_standby_serves_no_old_data() {
+async fn a_lagging_standby_serves_no_old_data() {
     let directory = tempfile::tempdir().unwrap();
     let Some((cluster, disks)) = build_on_small_disks(three_nodes().with_net(), directory.path()).await
     else {

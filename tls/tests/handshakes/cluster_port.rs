@@ -160,7 +160,7 @@ async fn certificate_without_client_usage_is_refused() {
 }
 
 #[tokio::test]
-async fn case_29_expired_member_certificate_is_accepted() {
+async fn expired_member_certificate_is_accepted() {
     let connection = dial_with_forged(|params| {
         params.not_before = date_time_ymd(2000, 1, 1);
         params.not_after = date_time_ymd(2001, 1, 1);
@@ -170,7 +170,7 @@ async fn case_29_expired_member_certificate_is_accepted() {
 }
 
 #[tokio::test]
-async fn case_29_clocks_of_both_sides_are_ignored() {
+async fn clocks_of_both_sides_are_ignored() {
     #[derive(Debug)]
     struct StuckAt(u64);
     impl TimeProvider for StuckAt {
@@ -270,7 +270,7 @@ async fn tls_1_2_is_refused_in_both_directions() {
 }
 
 #[tokio::test]
-async fn case_29_sessions_are_never_resumed() {
+async fn sessions_are_never_resumed() {
     let ca = ClusterCa::generate(OURS).unwrap();
     let (server, client) = (node(&ca, 1, AllBut(None)), node(&ca, 2, AllBut(None)));
     // A client that would resume its session if it could.
