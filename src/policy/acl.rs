@@ -126,7 +126,7 @@ struct Merged {
 }
 
 /// A path pattern with the wildcard `+`.
-struct Wild {
+struct WildcardPattern {
     /// The segments of the pattern, without a trailing `*`.
     segments: Vec<String>,
     is_prefix: bool,
@@ -137,7 +137,7 @@ struct Wild {
     merged: Merged,
 }
 
-impl Wild {
+impl WildcardPattern {
     fn new(merged: Merged) -> Self {
         let bare = merged.rule.path.strip_suffix('*');
         let body = bare.unwrap_or(&merged.rule.path);
@@ -207,10 +207,10 @@ struct Rules {
     prefixes: HashMap<String, Merged>,
     /// The lengths of the keys of `prefixes` in bytes, longest first.
     lengths: Vec<usize>,
-    wild: Vec<Wild>,
+    wild: Vec<WildcardPattern>,
     /// `deny` rules with a template that has no value. They take precedence over all other rules,
     /// because the rule with the value could be the most specific one.
-    unresolved_denies: Vec<Wild>,
+    unresolved_denies: Vec<WildcardPattern>,
 }
 
 impl Acl {
@@ -416,13 +416,13 @@ impl Rules {
                 if one.is_for_all_values {
                     let mut alone = empty(path);
                     alone.add(one);
-                    rules.unresolved_denies.push(Wild::new(alone));
+                    rules.unresolved_denies.push(WildcardPattern::new(alone));
                 }
             }
         }
         for (path, merged) in by_pattern {
             if path.split('/').any(|segment| segment == "+") {
-                rules.wild.push(Wild::new(merged));
+                rules.wild.push(WildcardPattern::new(merged));
             } else if let Some(prefix) = path.strip_suffix('*') {
                 rules.lengths.push(prefix.len());
                 rules.prefixes.insert(prefix.to_owned(), merged);
@@ -461,7 +461,7 @@ impl Rules {
 
     /// Returns a `deny` rule that would apply to a path with some value of its template.
     fn unresolved_deny(&self, path: &str) -> Option<&Merged> {
-        let denies = |wild: &&Wild| {
+        let denies = |wild: &&WildcardPattern| {
             let parts: Vec<&str> = path.split('/').collect();
             // A template is never empty, so `a/{{name}}` does not deny a listing of `a/`.
             match parts.strip_suffix(&[""]) {

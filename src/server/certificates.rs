@@ -15,17 +15,17 @@ use crate::{core::Core, node::VaultNode};
 /// Time between two checks of the files.
 const POLL: Duration = Duration::from_secs(3);
 /// Time after which a warning is repeated in the log.
-const REPEAT: Duration = Duration::from_secs(24 * 3_600);
+const WARNING_INTERVAL: Duration = Duration::from_secs(24 * 3_600);
 // `status` shows this to clients without a token, so it contains no path.
 const UNUSABLE: &str = "a listener's certificate on the disk cannot be used, so the previous one is served until this node \
                         stops: see its log, and replace certificate and key";
 
 /// The TLS certificates of all listeners, with the state of their files.
 pub struct Certificates {
-    watched: Vec<Watched>,
+    watched: Vec<WatchedCertificate>,
 }
 
-struct Watched {
+struct WatchedCertificate {
     tls: Arc<ApiTls>,
     /// State of the files when they were last loaded.
     seen: Option<FileVersions>,
@@ -38,8 +38,12 @@ struct Watched {
 impl Certificates {
     /// Creates the list of the certificates of all listeners, which were just loaded.
     pub fn new(loaded: impl IntoIterator<Item = Arc<ApiTls>>) -> Self {
-        let watched =
-            |tls: Arc<ApiTls>| Watched { seen: tls.file_versions(), tls, failed: false, warned: None };
+        let watched = |tls: Arc<ApiTls>| WatchedCertificate {
+            seen: tls.file_versions(),
+            tls,
+            failed: false,
+            warned: None,
+        };
         Self { watched: loaded.into_iter().map(watched).collect() }
     }
 
@@ -72,7 +76,10 @@ impl Certificates {
                 false => warning(watched.tls.renew_from(), not_after, now),
             };
             let Some(text) = text else { continue };
-            if watched.warned.is_none_or(|at| now.duration_since(at).is_ok_and(|past| past >= REPEAT)) {
+            if watched
+                .warned
+                .is_none_or(|at| now.duration_since(at).is_ok_and(|past| past >= WARNING_INTERVAL))
+            {
                 watched.warned = Some(now);
                 tracing::warn!(file = %file.display(), "{text}");
             }
@@ -110,7 +117,7 @@ impl Certificates {
     }
 }
 
-impl Watched {
+impl WatchedCertificate {
     /// Loads the certificate and its key. They may not match for a moment while they are replaced.
     /// Then the previous pair stays in use, and the next check tries again.
     fn reload(&mut self) {

@@ -9,7 +9,7 @@ use super::certificates::format_duration;
 use crate::node::CertificateExpiry;
 
 /// Time after which the warning is repeated in the log.
-const REPEAT: Duration = Duration::from_secs(24 * 3_600);
+const WARNING_INTERVAL: Duration = Duration::from_secs(24 * 3_600);
 
 /// Warns about the expiry of cluster port certificates, but not too often.
 #[derive(Default)]
@@ -28,7 +28,7 @@ impl CertificateExpiryMonitor {
         }
         let warnings = warnings(expiry, now);
         if !warnings.is_empty()
-            && self.warned.is_none_or(|at| now.duration_since(at).is_ok_and(|past| past >= REPEAT))
+            && self.warned.is_none_or(|at| now.duration_since(at).is_ok_and(|past| past >= WARNING_INTERVAL))
         {
             self.warned = Some(now);
             warnings.iter().for_each(|text| tracing::warn!("{text}"));

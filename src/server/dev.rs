@@ -36,7 +36,7 @@ const DEFAULT_ADDRESS: &str = "127.0.0.1:8200";
 /// Number of unseal keys and their threshold in a development cluster.
 const SHARES: (usize, usize) = (5, 3);
 /// Maximum time for a development cluster to start.
-const READY: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(20);
 /// Validity of development certificates in days.
 /// It is longer than the time in which their expiry causes a warning.
@@ -332,7 +332,7 @@ impl DevNode {
 }
 
 async fn initialize(nodes: &mut [DevNode]) -> Result<ClusterKeys, CommandError> {
-    let deadline = Instant::now() + READY;
+    let deadline = Instant::now() + START_TIMEOUT;
     let (shares, threshold) = SHARES;
     loop {
         for node in nodes.iter_mut() {
@@ -371,7 +371,7 @@ async fn unseal_all(nodes: &[DevNode], shares: &[String]) -> Result<(), CommandE
 }
 
 async fn unseal(node: &DevNode, shares: &[String]) -> Result<(), CommandError> {
-    let deadline = Instant::now() + READY;
+    let deadline = Instant::now() + START_TIMEOUT;
     for share in &shares[..SHARES.1] {
         loop {
             let body = json!({ "key": share });
@@ -388,7 +388,7 @@ async fn unseal(node: &DevNode, shares: &[String]) -> Result<(), CommandError> {
 
 /// Waits until every node is a voter.
 async fn wait_for_voters(nodes: &[DevNode], token: &str) -> Result<(), CommandError> {
-    let deadline = Instant::now() + READY;
+    let deadline = Instant::now() + START_TIMEOUT;
     loop {
         let answer = nodes[0].call("GET", "/v1/sys/storage/raft/configuration", None, Some(token)).await;
         let servers = answer.ok().and_then(|answer| answer["data"]["config"]["servers"].as_array().cloned());

@@ -134,7 +134,8 @@ impl Config {
                 client_cert: path("CLIENT_CERT"),
                 client_key: path("CLIENT_KEY"),
                 server_name: text("TLS_SERVER_NAME"),
-                skip_verify: parsed(variables, "SKIP_VERIFY", "true or false", parse_bool)?.unwrap_or(false),
+                skip_verify: parsed(variables, "SKIP_VERIFY", "true or false", parse_bool_in_any_case)?
+                    .unwrap_or(false),
                 ..ClientTls::default()
             },
             proxies: Arc::new(variables.proxies().map_err(Error::Config)?),
@@ -180,7 +181,7 @@ fn parsed<T>(
     variables.non_empty(name).map(|text| parse(text.trim()).ok_or_else(invalid)).transpose()
 }
 
-fn parse_bool(text: &str) -> Option<bool> {
+fn parse_bool_in_any_case(text: &str) -> Option<bool> {
     match text.to_ascii_lowercase().as_str() {
         "1" | "t" | "true" => Some(true),
         "0" | "f" | "false" => Some(false),

@@ -20,10 +20,10 @@ use crate::{
 };
 
 /// Time since the last contact within which the status of a member is used.
-const REACHABLE: Duration = Duration::from_secs(3);
+const MAX_STATUS_AGE: Duration = Duration::from_secs(3);
 /// Time since the last contact within which a voter counts towards the remaining quorum.
 /// It is at least two heartbeats, and short enough to notice a voter that has just stopped.
-const AVAILABLE: Duration = Duration::from_millis(1_500);
+const MAX_VOTER_SILENCE: Duration = Duration::from_millis(1_500);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Maximum time that a member may take to test its seals and its configuration.
 pub const RESTART_TEST_TIMEOUT: Duration = Duration::from_secs(25);
@@ -173,7 +173,8 @@ fn decide(node_id: &str, is_voter: bool, own: NodeStatus, others: &[OtherVoter])
 /// The limits are shorter than autopilot's, because the stop would follow at once.
 fn other_voters(view: &ClusterView, without: u64) -> Vec<OtherVoter> {
     let directory = view.directory.current();
-    let limits = Limits { silent: AVAILABLE, stuck: view.timeouts.lease(), ..Limits::of_autopilot(view) };
+    let limits =
+        Limits { silent: MAX_VOTER_SILENCE, stuck: view.timeouts.lease(), ..Limits::of_autopilot(view) };
     let voters = view.raft.voter_ids().filter(|id| *id != without);
     let voter = |id: u64| OtherVoter {
         raft_id: id,
@@ -190,8 +191,11 @@ fn assess(view: &ClusterView, node_id: &str) -> Option<StopSafety> {
     let id = directory.by_node_id(node_id)?.raft_id;
     let voters: Vec<u64> = view.raft.voter_ids().collect();
     // The last status of a member that is down says nothing about its next start.
-    let reported =
-        if view.time_since_contact(id) <= REACHABLE { view.node_status(id) } else { NodeStatus::default() };
+    let reported = if view.time_since_contact(id) <= MAX_STATUS_AGE {
+        view.node_status(id)
+    } else {
+        NodeStatus::default()
+    };
     let own = NodeStatus { leads: view.leader() == Some(id), ..reported };
     let others = other_voters(view, id);
     let mut safety = decide(node_id, voters.contains(&id), own, &others);
@@ -213,7 +217,7 @@ impl Replica {
         let tested = self.check_restart_readiness(id).await;
         refresh_status(view).await;
         let mut safety = assess(view, node_id)?;
-        let serves = view.time_since_contact(id) <= AVAILABLE && !view.node_status(id).sealed;
+        let serves = view.time_since_contact(id) <= MAX_VOTER_SILENCE && !view.node_status(id).sealed;
         if let Err(error) = tested
             && serves
         {
@@ -267,11 +271,11 @@ impl Replica {
             return Ok(());
         }
         let silent = async {
-            while self.view.time_since_contact(id) <= REACHABLE {
+            while self.view.time_since_contact(id) <= MAX_STATUS_AGE {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
-        let timeout = RESTART_TEST_TIMEOUT + REACHABLE;
+        let timeout = RESTART_TEST_TIMEOUT + MAX_STATUS_AGE;
         tokio::select! {
             answer = self.pool.call(id, Channel::Requests, Method::CheckRestartReadiness, &[], timeout) => answer.map(drop),
             () = silent => Err(CallError::Lost),
@@ -287,9 +291,10 @@ async fn refresh_status(view: &ClusterView) {
         let last = view.peers.status(id).map(|peer| peer.last_heard);
         let lacks_entries = view.progress().last_log_id(id).is_none_or(|last| last.index < last_index);
         !view.is_local(id)
-            && last.is_some_and(|last| (last < started || lacks_entries) && last.elapsed() <= REACHABLE)
+            && last.is_some_and(|last| (last < started || lacks_entries) && last.elapsed() <= MAX_STATUS_AGE)
     };
-    while started.elapsed() < AVAILABLE.max(view.timeouts.answer()) && view.raft.voter_ids().any(is_outdated)
+    while started.elapsed() < MAX_VOTER_SILENCE.max(view.timeouts.answer())
+        && view.raft.voter_ids().any(is_outdated)
     {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -315,7 +320,8 @@ mod tests {
     fn other(node_id: &str, silent_s: u64, behind: Option<u64>, node_status: NodeStatus) -> OtherVoter {
         let log = Some(LogFacts { behind, ..LogFacts::default() });
         let facts = MemberFacts { silent: Duration::from_secs(silent_s), status: node_status, log };
-        let problem = facts.problem(Limits { silent: AVAILABLE, stuck: AVAILABLE, behind: 1_000 });
+        let problem =
+            facts.problem(Limits { silent: MAX_VOTER_SILENCE, stuck: MAX_VOTER_SILENCE, behind: 1_000 });
         OtherVoter { raft_id: 0, node_id: node_id.into(), node_status, problem }
     }
 

@@ -19,7 +19,7 @@ use crate::{
 };
 
 /// Time since the last contact after which a voter does not count towards a quorum.
-const REACHABLE: Duration = Duration::from_secs(3);
+const MAX_SILENCE: Duration = Duration::from_secs(3);
 /// Difference from the other clocks above which a clock is wrong, in milliseconds.
 const MAX_CLOCK_SKEW_MS: u64 = 5_000;
 /// Time for which a member may lag behind before a warning, in milliseconds.
@@ -222,7 +222,7 @@ impl MemberWarnings {
     /// Explains why this node knows no leader, although a majority of the voters answers.
     fn why_no_election(&self) -> String {
         let view = &self.view;
-        if let Some(leader) = view.peers.reported_leader(REACHABLE).filter(|_| self.cannot_serve()) {
+        if let Some(leader) = view.peers.reported_leader(MAX_SILENCE).filter(|_| self.cannot_serve()) {
             let name = view.directory.current().node_id_of(leader);
             return format!(
                 "{name} leads, but its heartbeats do not arrive here. Check that {name} can connect to the cluster port of \
@@ -266,7 +266,7 @@ impl MemberWarnings {
         if directory.is_tombstoned(self.view.local_node.raft_id) {
             return true;
         }
-        let has_contact = |id: u64| !self.view.is_local(id) && self.view.peers.heard_within(id, REACHABLE);
+        let has_contact = |id: u64| !self.view.is_local(id) && self.view.peers.heard_within(id, MAX_SILENCE);
         self.pool.refusal() == Some(Refusal::Removed)
             && !self.view.follows_a_leader()
             && !directory.members.iter().any(|member| has_contact(member.raft_id))
@@ -290,11 +290,11 @@ impl MemberWarnings {
             return None;
         }
         let voters: Vec<u64> = self.view.raft.voter_ids().collect();
-        let silent = voters.iter().filter(|id| self.view.time_since_contact(**id) > REACHABLE).count();
+        let silent = voters.iter().filter(|id| self.view.time_since_contact(**id) > MAX_SILENCE).count();
         if voters.len() - silent > voters.len() / 2 {
             return None;
         }
-        no_quorum(&self.view.local_node.node_id, &self.silent(REACHABLE, |id| voters.contains(&id)))
+        no_quorum(&self.view.local_node.node_id, &self.silent(MAX_SILENCE, |id| voters.contains(&id)))
     }
 
     /// Node ids of the members that have this status.
@@ -367,9 +367,9 @@ impl MemberWarnings {
                 Problem::Silent(_) | Problem::DiskFull | Problem::Sealed => false,
                 Problem::LogWentBack => true,
                 // A member that has stopped is stuck before it counts as silent.
-                Problem::Stuck(_) => server.last_contact <= REACHABLE,
+                Problem::Stuck(_) => server.last_contact <= MAX_SILENCE,
                 Problem::CannotServe => {
-                    has_quorum && server.last_contact <= REACHABLE && !self.view.is_local(server.raft_id)
+                    has_quorum && server.last_contact <= MAX_SILENCE && !self.view.is_local(server.raft_id)
                 }
                 Problem::NeedsSnapshot | Problem::UnknownProgress | Problem::Behind(_) => {
                     wall_ms().saturating_sub(server.stable_since_ms) > CATCH_UP_MS

@@ -53,7 +53,7 @@ const FULL_BURST: usize = 128;
 /// After that the disk or a peer is slow, and more bursts in flight help.
 const BURST_WAIT: Duration = Duration::from_millis(20);
 
-struct Job {
+struct QueuedProposal {
     body: Arc<EncodedBody>,
     responder: Responder,
     sign_result: SignResult,
@@ -68,7 +68,7 @@ type SignResult = Arc<OnceLock<Result<Arc<Option<OwnedSemaphorePermit>>, Propose
 /// Proposes log entries on the leader and waits until they are applied.
 #[derive(Clone)]
 pub(crate) struct Proposer {
-    queue: mpsc::Sender<Job>,
+    queue: mpsc::Sender<QueuedProposal>,
     count: Arc<Semaphore>,
     bytes: Arc<Semaphore>,
     max_entry_size: usize,
@@ -159,7 +159,7 @@ impl Proposer {
         let (responder, outcome) = ProgressResponder::complete_only();
         let sign_result = SignResult::default();
         let stopped = || ProposeError::Stopped("replication is shutting down".into());
-        let job = Job { body, responder, sign_result: Arc::clone(&sign_result) };
+        let job = QueuedProposal { body, responder, sign_result: Arc::clone(&sign_result) };
         self.queue.send(job).await.map_err(|_| stopped())?;
         // A leader without a majority keeps the entry for as long as that lasts. openraft drops the
         // responder when it shuts down.
@@ -187,7 +187,7 @@ impl Proposer {
 /// Signs and passes on proposals in bursts.
 /// While two bursts are in flight, new proposals wait and form the next one (Nagle's algorithm, RFC
 /// 896). A burst costs one message and one disk sync per node. A single proposal never waits.
-async fn run(signer: EntrySigner, mut jobs: mpsc::Receiver<Job>) {
+async fn run(signer: EntrySigner, mut jobs: mpsc::Receiver<QueuedProposal>) {
     let mut sequence = Sequence::default();
     let bursts = Arc::new(Semaphore::new(BURSTS));
     let mut burst = Vec::new();
@@ -210,11 +210,11 @@ async fn run(signer: EntrySigner, mut jobs: mpsc::Receiver<Job>) {
         }
         let permit = Arc::new(permit);
         // All entries are signed first, so that openraft finds them together.
-        let sign = |job: Job| (signer.sign(&mut sequence, &job.body), job);
+        let sign = |job: QueuedProposal| (signer.sign(&mut sequence, &job.body), job);
         let signed: Vec<_> = burst.drain(..).map(sign).collect();
         for (signed, job) in signed {
             // The result is stored before the responder is used, because that wakes the caller.
-            let Job { responder, sign_result, .. } = job;
+            let QueuedProposal { responder, sign_result, .. } = job;
             match signed {
                 Ok(signed) => {
                     drop(sign_result.set(Ok(Arc::clone(&permit))));

@@ -21,7 +21,7 @@ use crate::{
 
 /// Time since the last contact within which a voter counts as reachable.
 /// It is at least two heartbeats.
-const REACHABLE: Duration = Duration::from_millis(1_500);
+const MAX_VOTER_SILENCE: Duration = Duration::from_millis(1_500);
 /// Time that a removed voter has to lose its vote.
 const VOTE_LOSS_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time that [`Members::promote`] waits for the vote of a member that has caught up.
@@ -226,7 +226,7 @@ impl Members {
         // The change is a log entry, so a voter that only answers heartbeats does not help.
         let is_reachable = |id: &&u64| {
             let problem = MemberFacts::of(&self.view, **id).problem(limits);
-            (self.view.is_local(**id) || self.view.peers.heard_within(**id, REACHABLE))
+            (self.view.is_local(**id) || self.view.peers.heard_within(**id, MAX_VOTER_SILENCE))
                 && !matches!(problem, Some(Problem::Stuck(_) | Problem::LogWentBack))
         };
         // Raft's membership follows the directory a moment later: a member without a vote there
@@ -247,9 +247,9 @@ impl Members {
 
     /// Returns whether a member has been silent for three seconds. Its address may have changed.
     pub fn has_silent_members(&self) -> bool {
-        const MISSING: Duration = Duration::from_secs(3);
+        const MAX_SILENCE: Duration = Duration::from_secs(3);
         let directory = self.view.directory.current();
-        let is_silent = |id: u64| !self.view.is_local(id) && !self.view.peers.heard_within(id, MISSING);
+        let is_silent = |id: u64| !self.view.is_local(id) && !self.view.peers.heard_within(id, MAX_SILENCE);
         directory.members.iter().any(|member| is_silent(member.raft_id))
     }
 }

@@ -21,11 +21,11 @@ const MAX_MISSING_ENTRIES: u64 = 64;
 /// It avoids a cluster of two voters, which survives no failure.
 const SECOND_LEARNER_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time since the last contact within which a learner counts as reachable.
-const REACHABLE: Duration = Duration::from_secs(2);
+const MAX_SILENCE: Duration = Duration::from_secs(2);
 
 /// Raft's present membership.
 #[derive(Debug, Clone, Default)]
-struct Present {
+struct RaftMembership {
     voters: BTreeSet<u64>,
     /// Voters and learners.
     nodes: BTreeSet<u64>,
@@ -53,7 +53,7 @@ enum Step {
 /// `may_promote` gets the number of voters and the learners to promote.
 fn next_step(
     directory: &Directory,
-    present: &Present,
+    present: &RaftMembership,
     may_promote: impl Fn(usize, &BTreeSet<u64>) -> bool,
 ) -> Option<Step> {
     if present.is_joint {
@@ -91,7 +91,12 @@ fn next_step(
 
 /// Whether the node of the voter `old` has joined again and its new Raft id has no vote yet.
 /// Members in `promoted` are about to get one.
-fn awaits_successor(directory: &Directory, present: &Present, old: u64, promoted: &BTreeSet<u64>) -> bool {
+fn awaits_successor(
+    directory: &Directory,
+    present: &RaftMembership,
+    old: u64,
+    promoted: &BTreeSet<u64>,
+) -> bool {
     let Some(name) = present.names.get(&old) else { return false };
     directory.by_node_id(name).is_some_and(|new| {
         new.voter
@@ -133,7 +138,7 @@ impl MembershipReconciler {
         }
     }
 
-    fn present(&self) -> Present {
+    fn present(&self) -> RaftMembership {
         let metrics = self.view.raft.metrics();
         let metrics = metrics.borrow_watched();
         let membership = metrics.membership_config.membership();
@@ -144,9 +149,9 @@ impl MembershipReconciler {
         };
         let ready = membership
             .learner_ids()
-            .filter(|id| has_caught_up(id) && self.view.peers.heard_within(*id, REACHABLE))
+            .filter(|id| has_caught_up(id) && self.view.peers.heard_within(*id, MAX_SILENCE))
             .collect();
-        Present {
+        RaftMembership {
             voters: membership.voter_ids().collect(),
             nodes: membership.nodes().map(|(id, _)| *id).collect(),
             is_joint: membership.get_joint_config().len() > 1,
@@ -239,9 +244,9 @@ mod tests {
         Directory { members, ..Directory::default() }
     }
 
-    fn present(voters: &[u64], learners: &[u64], ready: &[u64]) -> Present {
+    fn present(voters: &[u64], learners: &[u64], ready: &[u64]) -> RaftMembership {
         let nodes: BTreeSet<u64> = voters.iter().chain(learners).copied().collect();
-        Present {
+        RaftMembership {
             voters: voters.iter().copied().collect(),
             names: nodes.iter().map(|id| (*id, format!("n{}", id % 10))).collect(),
             nodes,

@@ -38,7 +38,7 @@ use crate::{
     },
 };
 
-/// Maximum number of entries per job of the apply thread.
+/// Maximum number of entries per batch of the apply thread.
 const MAX_BATCH: usize = 512;
 /// Number of entries after which outcomes are published.
 /// Their proposers continue while the rest is applied.
@@ -74,7 +74,7 @@ impl ClusterEpoch {
 pub(crate) struct StateMachine {
     state: Arc<dyn EncryptedState>,
     log: Arc<dyn RaftLog>,
-    jobs: std_mpsc::Sender<Job>,
+    batches: std_mpsc::Sender<ApplyBatch>,
     spools: Arc<Spools>,
     disk: Arc<DiskWatch>,
     applied: watch::Sender<u64>,
@@ -110,7 +110,8 @@ pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachine>;
 
 type Responder = Option<ApplyResponder<TypeConfig>>;
 
-struct Job {
+/// Committed entries for the thread that applies them, and the channel for its result.
+struct ApplyBatch {
     entries: Vec<(LogId, Bytes, Responder)>,
     done: oneshot::Sender<Result<(), StorageError>>,
 }
@@ -130,7 +131,7 @@ impl StateMachine {
             applied,
             raft_is_running,
         } = parts;
-        let (jobs, queue) = std_mpsc::channel::<Job>();
+        let (batches, queue) = std_mpsc::channel::<ApplyBatch>();
         let applier = Applier {
             fence,
             state: state.clone(),
@@ -140,7 +141,7 @@ impl StateMachine {
             applied: applied.clone(),
         };
         std::thread::Builder::new().name("apply".into()).spawn(move || applier.run(queue))?;
-        Ok(Self { state, log, jobs, spools, disk, applied, raft_is_running })
+        Ok(Self { state, log, batches, spools, disk, applied, raft_is_running })
     }
 
     /// Applies entries and waits for the result.
@@ -149,7 +150,7 @@ impl StateMachine {
     async fn apply_batch(&self, entries: Vec<(LogId, Bytes, Responder)>) -> io::Result<()> {
         let (done, applied) = oneshot::channel();
         let ended = || io::Error::other("the apply thread has ended");
-        self.jobs.send(Job { entries, done }).map_err(|_| ended())?;
+        self.batches.send(ApplyBatch { entries, done }).map_err(|_| ended())?;
         applied.await.map_err(|_| ended())?.map_err(io_error)
     }
 
@@ -236,14 +237,14 @@ fn changes_checks(entry: &ApplyEntry) -> bool {
 }
 
 impl Applier {
-    fn run(self, queue: std_mpsc::Receiver<Job>) {
-        while let Ok(job) = queue.recv() {
-            if job.entries.iter().all(|(_, _, responder)| responder.is_none()) {
+    fn run(self, queue: std_mpsc::Receiver<ApplyBatch>) {
+        while let Ok(batch) = queue.recv() {
+            if batch.entries.iter().all(|(_, _, responder)| responder.is_none()) {
                 // No proposer waits for these entries. This gives way to the log writer, for which
                 // one may wait.
                 std::thread::yield_now();
             }
-            let result = self.apply(job.entries);
+            let result = self.apply(batch.entries);
             if let Err(error) = &result {
                 tracing::error!(%error, "an entry could not be applied: this node stops replicating");
                 let failed = self.state.failure().map(|why| storage_failure("state", &why));
@@ -251,7 +252,7 @@ impl Applier {
             }
             let failed = result.is_err();
             // openraft may have shut down.
-            drop(job.done.send(result));
+            drop(batch.done.send(result));
             if failed {
                 return;
             }

@@ -13,7 +13,7 @@ use tokio::sync::watch;
 
 /// Time for which a snapshot is used for further followers.
 /// A newer one starts closer to the end of the log.
-const FRESH: Duration = Duration::from_secs(60);
+const MAX_REUSE_AGE: Duration = Duration::from_secs(60);
 
 type Spooled = Option<Result<Arc<SnapshotFile>, StorageError>>;
 
@@ -46,7 +46,7 @@ impl Spool {
             Some(Err(_)) => true,
             Some(Ok(file)) => {
                 let index = self.meta.log_id.as_ref().map_or(0, |id| id.index);
-                let old = self.made.elapsed() > FRESH || index < purged_index;
+                let old = self.made.elapsed() > MAX_REUSE_AGE || index < purged_index;
                 file.is_finished() && (old || !file.is_complete())
             }
         }

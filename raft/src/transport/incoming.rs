@@ -15,7 +15,7 @@ use crate::{keys::root_key_proof::KeyHashes, membership::directory::Directory};
 /// Time for which connections stay open after one of their TLS keys was replaced.
 const REPLACED_KEY_GRACE: Duration = Duration::from_secs(10);
 /// Time since the last frame within which a process counts as alive.
-const ALIVE: Duration = Duration::from_secs(3);
+const MAX_SILENCE: Duration = Duration::from_secs(3);
 /// Time for which a Raft id counts as cloned after a second process was seen.
 const CLONE_MEMORY: Duration = Duration::from_secs(600);
 
@@ -54,7 +54,7 @@ impl Connection {
     }
 
     fn is_alive(&self) -> bool {
-        self.last_heard.elapsed() < ALIVE
+        self.last_heard.elapsed() < MAX_SILENCE
     }
 }
 

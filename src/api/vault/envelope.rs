@@ -90,7 +90,7 @@ impl Serialize for Envelope<'_> {
                 document.serialize_entry(name, value)?;
             }
         }
-        // A request id is a random UUID. A wrapped response contains its own id.
+        // With `wrap_info`, the id is empty. The client gets an id when it unwraps the response.
         let id = if logical.wrap_info.is_some() { String::new() } else { uuid::format(&self.id.0) };
         document.serialize_entry("request_id", &id)?;
         document.serialize_entry("lease_id", &logical.lease_id)?;

@@ -44,7 +44,7 @@ pub(in crate::core) struct Reencryption {
 }
 
 /// The result of one step.
-struct Found {
+struct StepResult {
     todo: Vec<(FolderKey, Option<Child>)>,
     checks: Vec<Check>,
     writes: Vec<Write>,
@@ -123,8 +123,8 @@ fn reencrypt_next(
     term: u32,
     barrier: &Barrier,
     state: &dyn EncryptedState,
-) -> Result<Found, ApiError> {
-    let mut found = Found { todo: todo.to_vec(), checks: Vec::new(), writes: Vec::new() };
+) -> Result<StepResult, ApiError> {
+    let mut found = StepResult { todo: todo.to_vec(), checks: Vec::new(), writes: Vec::new() };
     let (mut bytes, mut reads) = (0, 0);
     let invalid = |error| ApiError::internal("walking the records", &error);
     while let Some((folder, after)) = found.todo.pop() {
@@ -164,7 +164,7 @@ fn reencrypt_record(
     term: u32,
     barrier: &Barrier,
     state: &dyn EncryptedState,
-    found: &mut Found,
+    found: &mut StepResult,
 ) -> Result<usize, ApiError> {
     let Some(record) = state.get(&key).map_err(|error| storage_error(&error))? else { return Ok(0) };
     let of = value_key_term(&record.value).map_err(|error| ApiError::internal("reading a record", &error))?;

@@ -186,8 +186,8 @@ impl Authenticated {
         if record.token_type == TokenType::Batch || record.uses_left == 0 {
             return Ok(());
         }
-        // The response would end with its token. The handler ends both after it has read the
-        // response.
+        // Counting this use would revoke the wrapping token, and so delete its response. The
+        // handler reads the response first, and then revokes the token.
         if wrapping::reads_response(record, call.request) {
             return Ok(());
         }

@@ -22,7 +22,7 @@ use crate::{
 };
 
 /// Time between two attempts.
-const ROUND: Duration = Duration::from_millis(200);
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 impl VaultNode {
     /// Starts the task that creates the cluster CA and the member directory after a recovery.
@@ -55,7 +55,7 @@ impl VaultNode {
                     }
                 }
                 drop(node);
-                if !sleep_while_running(&mut stopping, ROUND).await {
+                if !sleep_while_running(&mut stopping, RETRY_INTERVAL).await {
                     return;
                 }
             }

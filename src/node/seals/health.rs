@@ -21,14 +21,14 @@ use crate::{
 /// The first check comes sooner, because a seal that was unavailable at init has to encrypt the
 /// root key.
 const INTERVAL: Duration = Duration::from_secs(60);
-const FIRST: Duration = Duration::from_secs(1);
+const FIRST_DELAY: Duration = Duration::from_secs(1);
 /// Time between two checks while a seal does not work, or has to encrypt the root key.
 /// Another node may have to do that, because this one has lost leadership.
-const AGAIN: Duration = Duration::from_secs(10);
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Background task that checks the seals of a node regularly, until the node stops.
 pub async fn check_seals_regularly(node: Weak<VaultNode>, mut stopping: watch::Receiver<bool>) {
-    let mut wait = FIRST;
+    let mut wait = FIRST_DELAY;
     loop {
         if !sleep_while_running(&mut stopping, wait).await {
             return;
@@ -36,13 +36,13 @@ pub async fn check_seals_regularly(node: Weak<VaultNode>, mut stopping: watch::R
         let Some(node) = node.upgrade() else { return };
         // A sealed node uses its seals anyway.
         if !node.keys.is_unsealed() {
-            wait = FIRST;
+            wait = FIRST_DELAY;
             continue;
         }
         let wrapped = node.check_seals().await;
         let seals = &node.settings.seals;
         let all_work = seals.enabled().iter().all(|seal| seals.works(seal.name()));
-        wait = if wrapped && all_work { INTERVAL } else { AGAIN };
+        wait = if wrapped && all_work { INTERVAL } else { RETRY_INTERVAL };
     }
 }
 

@@ -39,13 +39,13 @@ const STORE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The directory or S3 bucket in which a schedule stores its snapshots.
 pub(in crate::node) struct SnapshotStore {
-    place: Place,
+    location: Location,
     /// Name of the schedule.
     name: String,
     schedule: Schedule,
 }
 
-enum Place {
+enum Location {
     Directory(PathBuf),
     Bucket { store: Arc<dyn ObjectStore>, prefix: String, name: String },
 }
@@ -78,15 +78,15 @@ struct StoredFile {
 impl SnapshotStore {
     /// Opens the storage of the schedule `name`, without contacting it.
     pub fn open(name: &str, schedule: &Schedule) -> Result<Self, String> {
-        let place = match &schedule.target {
-            Target::Local { .. } => Place::Directory(PathBuf::from(&schedule.path_prefix)),
-            Target::S3(s3) => Place::Bucket {
+        let location = match &schedule.target {
+            Target::Local { .. } => Location::Directory(PathBuf::from(&schedule.path_prefix)),
+            Target::S3(s3) => Location::Bucket {
                 store: Arc::new(connect(s3)?),
                 prefix: schedule.path_prefix.trim_matches('/').to_owned(),
                 name: s3.bucket.clone(),
             },
         };
-        Ok(Self { place, name: name.to_owned(), schedule: schedule.clone() })
+        Ok(Self { location, name: name.to_owned(), schedule: schedule.clone() })
     }
 
     /// Returns the file name for a snapshot that was created at this time.
@@ -98,9 +98,9 @@ impl SnapshotStore {
 
     /// Returns the URL of a stored file, for messages to the operator.
     pub fn url(&self, file: &str) -> String {
-        match &self.place {
-            Place::Directory(dir) => format!("file://{}", dir.join(file).display()),
-            Place::Bucket { prefix, name, .. } => format!("s3://{name}/{}", key(prefix, file)),
+        match &self.location {
+            Location::Directory(dir) => format!("file://{}", dir.join(file).display()),
+            Location::Bucket { prefix, name, .. } => format!("s3://{name}/{}", key(prefix, file)),
         }
     }
 
@@ -113,14 +113,14 @@ impl SnapshotStore {
         archive: Archive,
         free_space: impl Fn(&Path) -> Result<u64, String> + Send + 'static,
     ) -> Result<(), String> {
-        match &self.place {
-            Place::Directory(dir) => {
+        match &self.location {
+            Location::Directory(dir) => {
                 let dir = dir.clone();
                 let file = file.to_owned();
                 let put = tokio::task::spawn_blocking(move || put_file(&dir, &file, archive, free_space));
                 put.await.map_err(|e| e.to_string())?
             }
-            Place::Bucket { store, prefix, .. } => put_object(&**store, &key(prefix, file), archive).await,
+            Location::Bucket { store, prefix, .. } => put_object(&**store, &key(prefix, file), archive).await,
         }
     }
 
@@ -133,9 +133,9 @@ impl SnapshotStore {
         to: PathBuf,
         free_space: impl Fn() -> Result<u64, String>,
     ) -> Result<Fetched, String> {
-        let (store, prefix) = match &self.place {
-            Place::Directory(dir) => return Ok(Fetched::InPlace(dir.join(file))),
-            Place::Bucket { store, prefix, .. } => (store, prefix),
+        let (store, prefix) = match &self.location {
+            Location::Directory(dir) => return Ok(Fetched::InPlace(dir.join(file))),
+            Location::Bucket { store, prefix, .. } => (store, prefix),
         };
         let found = store.get(&key(prefix, file)).await.map_err(error_text)?;
         let mut left = found.meta.size;
@@ -183,14 +183,14 @@ impl SnapshotStore {
 
     /// Reads the metadata of a stored file. `None` if it is not a snapshot that this release reads.
     async fn read_meta(&self, found: &StoredFile) -> Result<Option<KeysteadMeta>, String> {
-        let meta = match &self.place {
+        let meta = match &self.location {
             _ if found.bytes == 0 => return Ok(None),
-            Place::Directory(dir) => {
+            Location::Directory(dir) => {
                 let path = dir.join(&found.file);
                 let read = move || read_meta(fs::File::open(path).map_err(BackupError::Io)?);
                 tokio::task::spawn_blocking(read).await.map_err(|e| e.to_string())?
             }
-            Place::Bucket { store, prefix, .. } => {
+            Location::Bucket { store, prefix, .. } => {
                 let start = store.get_range(&key(prefix, &found.file), 0..found.bytes.min(META_BYTES)).await;
                 read_meta(&start.map_err(error_text)?[..])
             }
@@ -200,13 +200,15 @@ impl SnapshotStore {
 
     /// Removes one stored snapshot.
     pub async fn remove(&self, file: &str) -> Result<(), String> {
-        match &self.place {
-            Place::Directory(dir) => {
+        match &self.location {
+            Location::Directory(dir) => {
                 let path = dir.join(file);
                 let removed = tokio::task::spawn_blocking(move || fs::remove_file(path));
                 removed.await.map_err(|e| e.to_string())?.map_err(|e| e.to_string())
             }
-            Place::Bucket { store, prefix, .. } => store.delete(&key(prefix, file)).await.map_err(error_text),
+            Location::Bucket { store, prefix, .. } => {
+                store.delete(&key(prefix, file)).await.map_err(error_text)
+            }
         }
     }
 
@@ -233,13 +235,13 @@ impl SnapshotStore {
 
     async fn list(&self) -> Result<Vec<StoredFile>, String> {
         let (file_prefix, name) = (&self.schedule.file_prefix, &self.name);
-        match &self.place {
-            Place::Directory(dir) => {
+        match &self.location {
+            Location::Directory(dir) => {
                 let (dir, file_prefix, name) = (dir.clone(), file_prefix.clone(), name.clone());
                 let listed = tokio::task::spawn_blocking(move || list_directory(&dir, &file_prefix, &name));
                 listed.await.map_err(|e| e.to_string())?.map_err(|e| e.to_string())
             }
-            Place::Bucket { store, prefix, .. } => {
+            Location::Bucket { store, prefix, .. } => {
                 let folder = (!prefix.is_empty()).then(|| Key::from(prefix.as_str()));
                 let listed = store.list_with_delimiter(folder.as_ref()).await.map_err(error_text)?;
                 let found = listed.objects.into_iter().filter_map(|object| {
@@ -413,7 +415,7 @@ mod tests {
             test_restore: false,
             target: Target::Local { max_space_bytes },
         };
-        SnapshotStore { place: Place::Directory("/x".into()), name: "daily".to_owned(), schedule }
+        SnapshotStore { location: Location::Directory("/x".into()), name: "daily".to_owned(), schedule }
     }
 
     fn found() -> Vec<StoredFile> {
@@ -470,7 +472,7 @@ mod tests {
     async fn schedules_in_one_directory_remove_only_their_own_files() {
         let dir = tempfile::tempdir().unwrap();
         let of = |name: &str| SnapshotStore {
-            place: Place::Directory(dir.path().into()),
+            location: Location::Directory(dir.path().into()),
             name: name.to_owned(),
             ..store(1, 0, 0)
         };
@@ -511,8 +513,8 @@ mod tests {
         let bucket = Arc::new(InMemory::new());
         let large = vec![7; 9 << 20];
         bucket.put(&key("p", "x"), large.clone().into()).await.unwrap();
-        let place = Place::Bucket { store: bucket, prefix: "p".to_owned(), name: "b".to_owned() };
-        let store = SnapshotStore { place, ..store(1, 0, 0) };
+        let location = Location::Bucket { store: bucket, prefix: "p".to_owned(), name: "b".to_owned() };
+        let store = SnapshotStore { location, ..store(1, 0, 0) };
         let dir = tempfile::tempdir().unwrap();
         let to = dir.path().join("copy");
         let refused = store.fetch("x", to.clone(), || Ok((9 << 20) - 1)).await.err().unwrap();
@@ -526,7 +528,7 @@ mod tests {
     #[tokio::test(flavor = "multi_thread")]
     async fn local_snapshot_leaves_reserved_space_free() {
         let dir = tempfile::tempdir().unwrap();
-        let store = SnapshotStore { place: Place::Directory(dir.path().into()), ..store(1, 0, 0) };
+        let store = SnapshotStore { location: Location::Directory(dir.path().into()), ..store(1, 0, 0) };
         let stored = async |free_bytes: u64| {
             let (chunks, archive) = tokio::sync::mpsc::channel(9);
             for _ in 0..9 {

@@ -32,11 +32,14 @@ impl VaultNode {
                     return;
                 }
                 // An unseal in progress may wait for a leader.
-                let tried =
-                    if node.unseal.is_in_progress() { Tried::Nothing } else { node.try_seals().await };
+                let tried = if node.unseal.is_in_progress() {
+                    UnsealAttempt::Nothing
+                } else {
+                    node.try_seals().await
+                };
                 pause = match tried {
-                    Tried::Unsealed | Tried::Nothing => FIRST_PAUSE,
-                    Tried::Failed => (pause * 2).min(LONGEST_PAUSE),
+                    UnsealAttempt::Unsealed | UnsealAttempt::Nothing => FIRST_PAUSE,
+                    UnsealAttempt::Failed => (pause * 2).min(LONGEST_PAUSE),
                 };
                 drop(node);
                 tokio::select! {
@@ -49,16 +52,16 @@ impl VaultNode {
     }
 
     /// Requests the root key from every seal that has encrypted it.
-    async fn try_seals(&self) -> Tried {
+    async fn try_seals(&self) -> UnsealAttempt {
         let configs = match self.seal_configs() {
-            Ok(configs) if configs.is_empty() => return Tried::Nothing,
+            Ok(configs) if configs.is_empty() => return UnsealAttempt::Nothing,
             Ok(configs) => configs,
             Err(error) => {
                 tracing::warn!(%error, "the seal configuration cannot be read");
-                return Tried::Failed;
+                return UnsealAttempt::Failed;
             }
         };
-        let mut tried = Tried::Nothing;
+        let mut tried = UnsealAttempt::Nothing;
         let seals = &self.settings.seals;
         // Without an enabled seal, the vault is migrated to unseal keys, which operators enter.
         let all = if seals.enabled().is_empty() { &[] } else { seals.all() };
@@ -66,7 +69,7 @@ impl VaultNode {
             for seal in all {
                 match self.ask_seal(&**seal, &config).await {
                     None => {}
-                    Some(Err(())) => tried = Tried::Failed,
+                    Some(Err(())) => tried = UnsealAttempt::Failed,
                     Some(Ok(root)) => return self.unseal_with_root_key(config, root, seal.name()).await,
                 }
             }
@@ -111,20 +114,20 @@ impl VaultNode {
         })
     }
 
-    async fn unseal_with_root_key(&self, config: SealConfig, root: RootKey, seal: &str) -> Tried {
+    async fn unseal_with_root_key(&self, config: SealConfig, root: RootKey, seal: &str) -> UnsealAttempt {
         let _guard = self.lifecycle.lock().await;
         // In the meantime, an operator may have sealed the node, or unsealed it with keys.
         if *self.unseal.sealed_by_operator.borrow() || self.keys.is_unsealed() {
-            return Tried::Unsealed;
+            return UnsealAttempt::Unsealed;
         }
         match self.unseal_and_wait(config, root).await {
             Ok(()) => {
                 tracing::info!(seal, "the node was unsealed by a seal");
-                Tried::Unsealed
+                UnsealAttempt::Unsealed
             }
             Err(error) => {
                 tracing::warn!(seal, %error, "the seal returned the root key, but the node cannot be unsealed");
-                Tried::Failed
+                UnsealAttempt::Failed
             }
         }
     }
@@ -137,7 +140,7 @@ fn jittered(pause: Duration, random: [u8; 2]) -> Duration {
 }
 
 /// Result of trying the seals.
-enum Tried {
+enum UnsealAttempt {
     /// The node is unsealed, or unsealing.
     Unsealed,
     /// There is no vault to unseal, or no seal to ask.

@@ -103,14 +103,14 @@ impl Connector {
         let error = match reply {
             Ok(HelperReply::Failed(failure)) => self.fault(failure),
             Ok(_) => self.unexpected_reply(),
-            Err(lost) => return ConnectError::Lost(self.end_lost(process, lost).await),
+            Err(lost) => return ConnectError::Lost(self.end_unresponsive(process, lost).await),
         };
         process.end().await;
         error.into()
     }
 
     /// Ends a process that did not reply, and returns the reason.
-    pub(super) async fn end_lost(&self, process: HelperProcess, lost: HelperError) -> String {
+    pub(super) async fn end_unresponsive(&self, process: HelperProcess, lost: HelperError) -> String {
         match (lost, process.end().await) {
             (HelperError::Timeout, _) => {
                 format!("the module did not answer within {:?}; its process was killed", self.config.timeout)

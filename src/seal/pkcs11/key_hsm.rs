@@ -187,7 +187,7 @@ impl KeyHsm {
                 }
                 Err(HelperError::Disconnected(_)) if !is_new => continue,
                 Err(lost) => {
-                    let text = self.connector.end_lost(connection.process, lost).await;
+                    let text = self.connector.end_unresponsive(connection.process, lost).await;
                     return Err(self.begin_outage(self.connector.with_name(&text)));
                 }
             };

@@ -38,7 +38,7 @@ pub(super) struct Key {
 }
 
 /// A key object on the token, with its attributes.
-struct Found {
+struct KeyObject {
     handle: ObjectHandle,
     id: Vec<u8>,
     kcv: Vec<u8>,
@@ -203,7 +203,7 @@ impl HsmToken {
     }
 
     /// Returns the key with the highest counter. Two keys with the same counter are an error.
-    fn newest(&self, mut found: Vec<Found>) -> Result<Found, Failure> {
+    fn newest(&self, mut found: Vec<KeyObject>) -> Result<KeyObject, Failure> {
         found.sort_by_key(|key| number(&key.id));
         let newest = found.pop().expect("the caller found at least one");
         if found.last().is_some_and(|other| number(&other.id) == number(&newest.id)) {
@@ -240,7 +240,7 @@ impl HsmToken {
         mechanism: WrapMechanism,
         label: &str,
         id: Option<&[u8]>,
-    ) -> Result<Vec<Found>, Failure> {
+    ) -> Result<Vec<KeyObject>, Failure> {
         match mechanism {
             WrapMechanism::RsaPkcsOaep => self.find(ObjectClass::PRIVATE_KEY, KeyType::RSA, label, id),
             _ => self.find(ObjectClass::SECRET_KEY, KeyType::AES, label, id),
@@ -253,7 +253,7 @@ impl HsmToken {
         kind: KeyType,
         label: &str,
         id: Option<&[u8]>,
-    ) -> Result<Vec<Found>, Failure> {
+    ) -> Result<Vec<KeyObject>, Failure> {
         let session = self.session()?;
         let mut template = vec![
             Attribute::Token(true),
@@ -272,7 +272,7 @@ impl HsmToken {
         ];
         let mut found = Vec::new();
         for handle in session.find_objects(&template)? {
-            let mut key = Found {
+            let mut key = KeyObject {
                 handle,
                 id: Vec::new(),
                 kcv: Vec::new(),
@@ -298,7 +298,7 @@ impl HsmToken {
     }
 
     /// Adds the handle of the public key to an RSA key that was found.
-    fn complete(&self, mechanism: WrapMechanism, found: Found, label: &str) -> Result<Key, Failure> {
+    fn complete(&self, mechanism: WrapMechanism, found: KeyObject, label: &str) -> Result<Key, Failure> {
         let encrypts = match mechanism {
             WrapMechanism::RsaPkcsOaep => {
                 let public = self.find(ObjectClass::PUBLIC_KEY, KeyType::RSA, label, Some(&found.id))?;

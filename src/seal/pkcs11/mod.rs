@@ -174,7 +174,7 @@ impl Pkcs11Seal {
                 }
                 Err(lost) => {
                     let hung = matches!(lost, HelperError::Timeout);
-                    let fault = self.lost(&mut state, &self.connector.end_lost(process, lost).await);
+                    let fault = self.lost(&mut state, &self.connector.end_unresponsive(process, lost).await);
                     if is_new || once_only || hung {
                         return Err(fault);
                     }

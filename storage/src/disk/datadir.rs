@@ -153,7 +153,7 @@ impl DataDir {
 /// How long to wait for the lock.
 ///
 /// A child process inherits open files, and with them the lock, until it executes its program.
-const INHERITED: Duration = Duration::from_millis(250);
+const LOCK_WAIT: Duration = Duration::from_millis(250);
 
 /// Locks an existing data directory, whatever its content.
 fn lock(dir: &Path) -> Result<File, StorageError> {
@@ -169,7 +169,7 @@ fn lock(dir: &Path) -> Result<File, StorageError> {
     loop {
         match lock.try_lock() {
             Ok(()) => return Ok(lock),
-            Err(TryLockError::WouldBlock) if begun.elapsed() < INHERITED => {
+            Err(TryLockError::WouldBlock) if begun.elapsed() < LOCK_WAIT => {
                 thread::sleep(Duration::from_millis(5));
             }
             Err(TryLockError::WouldBlock) => return Err(StorageError::InUse { path: dir.to_owned() }),

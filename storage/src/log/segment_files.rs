@@ -28,7 +28,7 @@ const SUFFIX: &str = ".log";
 const MAX_SPARES: usize = 4;
 const SPARE: &str = "spare";
 
-/// The default log engine, which stores each segment in a file.
+/// The log engine `segments`, which stores each segment in a file.
 pub(crate) struct SegmentFiles {
     dir: PathBuf,
     files: RwLock<BTreeMap<u64, Arc<File>>>,

@@ -45,11 +45,11 @@ pub struct StateSnapshot {
     dedup_start: DedupStart,
     dedup_hash: [u8; 32],
     requests: Requests,
-    expected: Expected,
+    expected: ExpectedTotals,
 }
 
 /// Digest and totals of the rows at the start of a snapshot.
-enum Expected {
+enum ExpectedTotals {
     Known(ExpectedRows),
     /// The flusher determines them when it writes this batch, the last one before the start.
     AfterFlush(Arc<MemtableBatch>),
@@ -69,8 +69,8 @@ impl StateSnapshot {
             view.memtable.newest_closed()
         };
         let expected = match last_batch {
-            Some(batch) => Expected::AfterFlush(batch),
-            None => Expected::Known(shared.flushed.lock().expected_rows()),
+            Some(batch) => ExpectedTotals::AfterFlush(batch),
+            None => ExpectedTotals::Known(shared.flushed.lock().expected_rows()),
         };
         let dedup = shared.dedup.read();
         Ok(Self {
@@ -194,8 +194,8 @@ impl StateSnapshot {
     /// Waits for the flusher, if it has not written everything yet.
     fn expected_rows(&self) -> Result<ExpectedRows, StorageError> {
         let batch = match &self.expected {
-            Expected::Known(expected) => return Ok(*expected),
-            Expected::AfterFlush(batch) => batch,
+            ExpectedTotals::Known(expected) => return Ok(*expected),
+            ExpectedTotals::AfterFlush(batch) => batch,
         };
         self.shared.signals.request_flush(Some(batch.last_index()), Box::new(|_| {}));
         let written = |flushed: Option<LogId>| match batch.flushed.get() {

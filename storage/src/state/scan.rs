@@ -86,8 +86,8 @@ pub(crate) fn children(
             children.push(child);
         }
         match page.next {
-            // The end of the last child may be beyond the page: then everything below it is
-            // skipped.
+            // If the last child is a folder whose keys go on after this page, the scan continues
+            // after that folder.
             Some(next) => from = past.map_or(next.clone(), |past| past.max(next)),
             None => break,
         }

@@ -312,7 +312,7 @@ fn renew(call: &Call<'_>, subject: Subject, sent: IncrementField, txn: &mut Tran
         Subject::Sent(token) | Subject::Own(token) => token,
     };
     let path = path_of(hash);
-    // The request may have been the last use of the token, which has ended it.
+    // If this request was its last use, the token is revoked. Storing it would bring it back.
     if txn.get(MountId::VAULT, &[&path[0], &path[1]], kind::TOKEN)?.is_some() {
         store_renewed(&renewed, &record, hash, txn)?;
     }
