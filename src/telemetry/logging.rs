@@ -247,12 +247,20 @@ mod tests {
 
     #[test]
     fn full_queue_drops_lines_and_does_not_block() {
-        let (tx, _rx) = sync_channel(2);
+        let (tx, rx) = sync_channel(2);
         let lines = LineQueue(tx);
-        for _ in 0..100 {
-            let mut line = lines.make_writer();
-            line.write_all(b"x\n").unwrap();
-        }
+        let log = |n: u8| lines.make_writer().write_all(&[n]).unwrap();
+        let queued = || {
+            let numbers = rx.try_iter().map(|message| match message {
+                Message::Line(line) => line[PRIORITY_BYTES],
+                Message::Reopen => panic!("no line"),
+            });
+            numbers.collect::<Vec<_>>()
+        };
+        (0..100).for_each(log);
+        assert_eq!(queued(), [0, 1]);
+        log(100);
+        assert_eq!(queued(), [100], "the queue has room again");
     }
 
     #[test]

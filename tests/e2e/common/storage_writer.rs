@@ -291,7 +291,13 @@ pub fn start_check(data: &Path, acknowledged: &Path) -> Child {
 
 fn child(task: &str, data: &Path, acknowledged: &Path, seed: u64) -> Child {
     Process::new(std::env::current_exe().unwrap())
-        .args(["--exact", "common::storage_writer::child_process", "--nocapture", "--test-threads=1"])
+        .args([
+            "--exact",
+            "common::storage_writer::child_process",
+            "--ignored",
+            "--nocapture",
+            "--test-threads=1",
+        ])
         .env(TASK, task)
         .env(DATA, data)
         .env(ACKNOWLEDGED, acknowledged)
@@ -303,8 +309,9 @@ fn child(task: &str, data: &Path, acknowledged: &Path, seed: u64) -> Child {
         .unwrap()
 }
 
-/// Entry point of the child processes. Without the environment variables the test does nothing.
+/// Not a test: the entry point of the child processes. Without their variables it does nothing.
 #[test]
+#[ignore = "other tests run it in processes of their own"]
 fn child_process() {
     let Ok(task) = std::env::var(TASK) else { return };
     let path = |name: &str| PathBuf::from(std::env::var_os(name).unwrap());
