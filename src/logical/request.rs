@@ -341,8 +341,13 @@ mod tests {
         assert_eq!(parse_body(form, b"a=1&b=2&a=3").unwrap(), json_fields(r#"{"a":"1,3","b":"2"}"#));
         assert_eq!(parse_body(form, b"a=x+y%26").unwrap(), json_fields(r#"{"a":"x y&"}"#));
         assert_eq!(parse_body(form, b"5").unwrap(), json_fields(r#"{"5":""}"#));
-        assert!(parse_body(Some("text/plain"), b"5").is_err());
-        assert!(parse_body(form, b"a=%zz").is_err());
+        assert_eq!(
+            parse_body(Some("text/plain"), b"5"),
+            Err(ApiError::invalid(
+                "failed to decode JSON input: json: cannot unmarshal number into an object"
+            ))
+        );
+        assert_eq!(parse_body(form, b"a=%zz"), Err(ApiError::invalid("failed to parse form data")));
         for empty in ["", "  ", "null"] {
             assert!(json_fields(empty).is_empty(), "{empty:?}");
         }
@@ -412,7 +417,8 @@ mod tests {
             credential: None,
             mfa: Vec::new(),
         };
-        assert!(Request::decode(&wire.to_bytes(4).unwrap()).is_err());
+        let refused = Request::decode(&wire.to_bytes(4).unwrap()).err().unwrap();
+        assert!(refused.to_string().contains("must be canonical"), "{refused}");
         let bytes = request.encode(4).unwrap();
         for cut in [0, 1, bytes.len() / 2, bytes.len() - 1] {
             assert!(Request::decode(&bytes[..cut]).is_err());

@@ -489,13 +489,16 @@ mod tests {
         }
         assert_eq!(table.check_free("auth/x/", false), Err(ApiError::invalid("cannot mount \"auth/x/\"")));
         table.enable(kv("team/kv/")).unwrap();
-        assert!(table.enable(kv("team/")).is_err());
+        assert_eq!(table.enable(kv("team/")), Err(ApiError::invalid("path is already in use at team/kv/")));
         assert!(table.mounts.is_sorted_by_key(|mount| mount.path.clone()));
         assert_eq!(table.disable("team/kv/", true, 5), Ok(true));
         assert_eq!(table.disable("team/kv/", true, 5), Ok(false));
         assert_eq!(table.deleted.len(), 1);
-        assert!(table.disable("sys/", true, 5).is_err());
-        assert!(table.disable("auth/token/", true, 5).is_err());
+        assert_eq!(table.disable("sys/", true, 5), Err(ApiError::invalid("cannot unmount \"sys/\"")));
+        assert_eq!(
+            table.disable("auth/token/", true, 5),
+            Err(ApiError::invalid("cannot unmount \"auth/token/\""))
+        );
     }
 
     #[test]
@@ -504,11 +507,13 @@ mod tests {
         let id = table.at("secret/").unwrap().id;
         assert_eq!(table.disable("secret/", false, 5), Ok(true));
         table.enable(kv("secret/")).unwrap();
-        assert!(table.clone().restore("secret/", None).is_err(), "its path is in use");
-        assert!(table.clone().restore(&id.to_string(), Some("auth/kv/")).is_err(), "it is no auth method");
+        let in_use = table.clone().restore("secret/", None);
+        assert_eq!(in_use, Err(ApiError::invalid("path is already in use at secret/")));
+        let as_auth_method = table.clone().restore(&id.to_string(), Some("auth/kv/"));
+        assert_eq!(as_auth_method, Err(ApiError::invalid("cannot mount \"auth/kv/\"")));
         assert_eq!(table.restore(&id.to_string(), Some("back/")), Ok("back/".to_owned()));
         assert_eq!(table.at("back/").unwrap().id, id);
-        assert!(table.restore("back/", None).is_err(), "it is enabled");
+        assert!(table.restore("back/", None).unwrap_err().to_string().contains("no disabled mount"));
         table.disable("back/", false, 10).unwrap();
         assert!(!table.delete_expired(10 + DISABLED_RETENTION_MS - 1, 0));
         assert!(table.delete_expired(10 + DISABLED_RETENTION_MS, 0));
@@ -522,8 +527,11 @@ mod tests {
         let before = table.at("kv1/").unwrap().id;
         let missing = table.clone().remount("no/", "x/");
         assert_eq!(missing, Err(ApiError::invalid("no matching mount at \"no/\"")));
-        assert!(table.clone().remount("kv1/", "secret/below/").is_err());
-        assert!(table.clone().remount("sys/", "x/").is_err());
+        assert_eq!(
+            table.clone().remount("kv1/", "secret/below/"),
+            Err(ApiError::invalid("path already in use at \"secret/\""))
+        );
+        assert_eq!(table.clone().remount("sys/", "x/"), Err(ApiError::invalid("cannot remount \"sys/\"")));
         assert!(table.clone().remount("kv1/", "identity/").is_err());
         table.remount("kv1/", "kv1/deeper/").unwrap();
         assert!(table.at("kv1/").is_none());

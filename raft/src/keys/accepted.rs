@@ -247,10 +247,16 @@ mod tests {
         let early = directory.members[0].pins();
         directory.pin_next_key(OWN, early, key(NEW, 1)).unwrap();
         // The member may use the new key already.
-        assert!(directory.pin_next_key(OWN, early, key([3; 32], 1)).is_err());
+        assert!(matches!(
+            directory.pin_next_key(OWN, early, key([3; 32], 1)),
+            Err(MembershipError::Invalid(_))
+        ));
         assert!(directory.members[0].has_key(&NEW));
         directory.drop_replaced_keys(|_, _| true);
-        assert!(directory.pin_next_key(OWN, early, key([3; 32], 1)).is_err());
+        assert!(matches!(
+            directory.pin_next_key(OWN, early, key([3; 32], 1)),
+            Err(MembershipError::Invalid(_))
+        ));
         assert!(matches!(directory.pin_next_key(99, early, key([3; 32], 1)), Err(MembershipError::Removed)));
     }
 
@@ -265,7 +271,10 @@ mod tests {
         for id in [OWN, 12] {
             assert!(!directory.former_ca_is_unused());
             let pins = directory.member(id).unwrap().pins();
-            assert!(directory.pin_next_key(id, pins, key(NEW, 1)).is_err(), "certified by the former CA");
+            assert!(
+                matches!(directory.pin_next_key(id, pins, key(NEW, 1)), Err(MembershipError::Invalid(_))),
+                "certified by the former CA"
+            );
             directory.pin_next_key(id, pins, key(NEW, 2)).unwrap();
             assert!(!directory.former_ca_is_unused());
             directory.drop_replaced_keys(|_, _| true);

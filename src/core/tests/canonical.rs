@@ -137,7 +137,7 @@ async fn revoke_prefix_finds_all_logins_of_a_user() {
         assert!(clients[0].me().await.is_ok());
         root.write(&format!("sys/leases/revoke-prefix/{prefix}"), json!({})).await.unwrap();
         for client in &clients {
-            assert!(client.me().await.is_err(), "{prefix}");
+            assert_eq!(client.me().await, Err(ApiError::InvalidToken), "{prefix}");
         }
     }
 }

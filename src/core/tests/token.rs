@@ -638,7 +638,7 @@ async fn wrapped_response_is_unwrapped_once() {
         root(&leader).write("sys/wrapping/rewrap", json!({ "token": wrapped.token.expose() })).await;
     let rewrapped = logical(rewrapped.unwrap()).wrap_info.unwrap();
     let stale = root(&leader).write("sys/wrapping/unwrap", json!({ "token": wrapped.token.expose() })).await;
-    assert!(stale.is_err());
+    assert_eq!(stale, Err(ApiError::invalid("wrapping token is not valid or does not exist")));
     leader.replica.shared.advance(Duration::from_secs(61));
     let late = root(&leader).write("sys/wrapping/unwrap", json!({ "token": rewrapped.token.expose() })).await;
     assert_eq!(late, Err(ApiError::invalid("wrapping token is not valid or does not exist")));

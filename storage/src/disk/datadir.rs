@@ -349,7 +349,7 @@ mod tests {
         assert!(matches!(DataDir::open(&path), Err(StorageError::InUse { .. })));
         let clone = first.clone();
         drop(first);
-        assert!(DataDir::open(&path).is_err(), "a clone keeps the lock");
+        assert!(matches!(DataDir::open(&path), Err(StorageError::InUse { .. })), "a clone keeps the lock");
         drop(clone);
         DataDir::open(&path).expect("free again");
     }
