@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use super::duration;
-use crate::config::nearest;
+use crate::{config::nearest, logical::fields};
 
 /// Type of the value of a command-line flag.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -242,11 +242,8 @@ fn parse_value(kind: Kind, text: &str) -> Result<Vec<Value>, String> {
 /// # Errors
 /// The error text of Go.
 pub fn parse_bool(text: &str) -> Result<bool, String> {
-    match text {
-        "1" | "t" | "T" | "TRUE" | "true" | "True" => Ok(true),
-        "0" | "f" | "F" | "FALSE" | "false" | "False" => Ok(false),
-        _ => Err(format!("strconv.ParseBool: parsing {text:?}: invalid syntax")),
-    }
+    let parsed = fields::parse_bool(text).filter(|_| !text.is_empty());
+    parsed.ok_or_else(|| format!("strconv.ParseBool: parsing {text:?}: invalid syntax"))
 }
 
 fn parse_int(text: &str) -> Result<i64, String> {

@@ -85,7 +85,7 @@ pub trait Node: Membership {
     /// `sys/storage/raft/bootstrap/init-lock`: tells another node whether it may create a vault.
     fn raft_init_lock(&self, body: &Map<String, Value>) -> Result<Map<String, Value>, ApiError>;
     /// `sys/storage/raft/bootstrap/epoch`: exchanges the cluster ids and epochs of two nodes.
-    fn raft_epoch(&self, body: &Map<String, Value>) -> Result<Map<String, Value>, ApiError>;
+    fn compare_clusters(&self, body: &Map<String, Value>) -> Result<Map<String, Value>, ApiError>;
     /// `sys/storage/raft/bootstrap/challenge`, on the leader. Returns the data of the response.
     fn raft_challenge(&self, body: Map<String, Value>)
     -> BoxFuture<'_, Result<Map<String, Value>, ApiError>>;

@@ -429,7 +429,7 @@ impl Node for FakeNode {
         Ok(Map::from_iter([("initialized".to_owned(), Value::from(true))]))
     }
 
-    fn raft_epoch(&self, _body: &Map<String, Value>) -> Result<Map<String, Value>, ApiError> {
+    fn compare_clusters(&self, _body: &Map<String, Value>) -> Result<Map<String, Value>, ApiError> {
         Ok(Map::from_iter([("epoch".to_owned(), Value::from(1))]))
     }
 

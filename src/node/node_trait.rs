@@ -340,7 +340,7 @@ impl Node for VaultNode {
         self.answer_init_lock(body)
     }
 
-    fn raft_epoch(&self, body: &Map<String, Value>) -> Result<Map<String, Value>, ApiError> {
+    fn compare_clusters(&self, body: &Map<String, Value>) -> Result<Map<String, Value>, ApiError> {
         self.answer_cluster_comparison(body)
     }
 

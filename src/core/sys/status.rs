@@ -294,7 +294,7 @@ async fn init_lock(call: NodeCall<'_>, _: AnyFields) -> HandlerResult {
 }
 
 async fn epoch(call: NodeCall<'_>, _: AnyFields) -> HandlerResult {
-    Ok(raw(&call.core.node.raft_epoch(&call.request.data)?))
+    Ok(raw(&call.core.node.compare_clusters(&call.request.data)?))
 }
 
 async fn raft_join(call: NodeCall<'_>, join: JoinRequest) -> HandlerResult {

@@ -176,9 +176,8 @@ impl VaultNode {
         let non_voter = body.get("non_voter").and_then(Value::as_bool).unwrap_or(false);
         let level = |value: &Value| value.as_u64().and_then(|level| u32::try_from(level).ok());
         let feature_level = body.get("feature_level").and_then(level).ok_or_else(invalid)?;
-        // Older releases do not send this field. The MAC does not cover it, but the handshake
-        // repeats it.
-        let oldest_level = body.get("oldest_level").map_or(Some(1), level).ok_or_else(invalid)?;
+        // The MAC does not cover this field, but the handshake repeats it.
+        let oldest_level = body.get("oldest_level").and_then(level).ok_or_else(invalid)?;
         let plausible = !node_id.is_empty()
             && node_id.len() <= keystead_tls::NODE_ID_MAX_BYTES
             && cluster_addr.len() <= 512

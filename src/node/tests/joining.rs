@@ -81,7 +81,7 @@ async fn claim_of_another_cluster_is_accepted_once() {
     let out = init(&f.node).await;
     unseal_all(&f.node, &out).await;
     let keys = f.node.keys.current().unwrap();
-    let document = f.node.raft_epoch(&Map::new()).unwrap();
+    let document = f.node.compare_clusters(&Map::new()).unwrap();
     let challenge = STANDARD.decode(document["challenge"].as_str().unwrap()).unwrap();
     let receiver = document["process_id"].as_str().unwrap().as_bytes();
     // The other cluster is unrelated, so this node goes on.
@@ -97,6 +97,6 @@ async fn claim_of_another_cluster_is_accepted_once() {
         "mac": STANDARD.encode(mac),
     });
     let claim = claim.as_object().unwrap();
-    assert!(f.node.raft_epoch(claim).is_ok());
-    assert_eq!(f.node.raft_epoch(claim).err(), Some(ApiError::invalid("invalid claim given")));
+    assert!(f.node.compare_clusters(claim).is_ok());
+    assert_eq!(f.node.compare_clusters(claim).err(), Some(ApiError::invalid("invalid claim given")));
 }

@@ -143,7 +143,7 @@ impl CurrentVersion {
         path: &str,
         command: &str,
     ) -> Result<CurrentVersion, i32> {
-        let (version, data) = CurrentVersion::number_and_data(invocation, session, path, command)?;
+        let (version, data) = CurrentVersion::read_allowing_deleted(invocation, session, path, command)?;
         let Some(data) = data else {
             let text = format!("No data found at {path}; {command} only works on existing data");
             invocation.ui.error(&text);
@@ -156,7 +156,7 @@ impl CurrentVersion {
     ///
     /// # Errors
     /// As [`CurrentVersion::read`].
-    pub fn number_and_data(
+    pub fn read_allowing_deleted(
         invocation: &mut Invocation<'_, '_>,
         session: &Session,
         path: &str,

@@ -22,7 +22,7 @@ pub fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
     }
     let path = location.path("data");
     // The newest version may be deleted. A rollback restores the secret.
-    let (newest, _) = CurrentVersion::number_and_data(invocation, &session, &path, "rollback")?;
+    let (newest, _) = CurrentVersion::read_allowing_deleted(invocation, &session, &path, "rollback")?;
     let response = session.preread(&path, &[("version", &version)]);
     let response = response
         .map_err(|error| invocation.report_api_error(&format!("Error doing pre-read at {path}"), &error))?;

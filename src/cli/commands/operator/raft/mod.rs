@@ -105,7 +105,6 @@ pub fn verify(invocation: &mut Invocation<'_, '_>) -> Outcome {
         };
     }
     let servers = data.get("servers").and_then(Value::as_array).map(Vec::as_slice).unwrap_or_default();
-    // Older servers report only a digest that most members have.
     let majority = data.get("majority").and_then(Value::as_bool).unwrap_or(true);
     ui.output(&format!("Entry {}", data.get("index").map(output::format_go).unwrap_or_default()));
     let (table, advice) = comparison(servers, majority);
