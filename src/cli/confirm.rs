@@ -1,9 +1,9 @@
 //! Confirmation by the user before a command deletes or replaces data.
 
-use super::{Flag, Invocation, Kind, RequestMode};
+use super::{Error, Invocation, Outcome, RequestMode};
 
-/// Flag that skips the question of [`Invocation::confirm`].
-pub const YES: Flag = Flag::new("yes", Kind::Bool, "Do not ask for confirmation.");
+/// Help text of `-yes`.
+pub const YES: &str = "Do not ask for confirmation.";
 
 impl Invocation<'_, '_> {
     /// Prints what the command will do (`consequence`), and asks the user whether to continue.
@@ -12,27 +12,26 @@ impl Invocation<'_, '_> {
     /// written for Vault expect no question.
     ///
     /// # Errors
-    /// The exit code of the command, if the user answers no.
-    pub fn confirm(&mut self, consequence: &str) -> Result<(), i32> {
+    /// If the user answers no.
+    pub fn confirm(&mut self, yes: bool, consequence: &str) -> Outcome {
         let asks = self.ui.is_interactive() && self.request_mode == RequestMode::Send;
-        if !asks || self.flags.bool("yes") || self.flags.bool("non-interactive") {
+        if !asks || yes || self.http.non_interactive {
             return Ok(());
         }
         match self.ask_yes_or_no(&format!("{consequence}\nContinue? (yes/no): "))? {
             true => Ok(()),
-            false => Err(self.fail("Nothing was changed.")),
+            false => Err(Error::new("Nothing was changed.")),
         }
     }
 
     /// Asks a question until the user answers. Returns true for yes. The end of the input means no.
     ///
     /// # Errors
-    /// The exit code of the command, if the input cannot be read.
-    pub fn ask_yes_or_no(&mut self, question: &str) -> Result<bool, i32> {
+    /// If the input cannot be read.
+    pub fn ask_yes_or_no(&mut self, question: &str) -> Outcome<bool> {
         let mut question = question;
         loop {
-            let answer = self.ui.ask(question);
-            let answer = answer.map_err(|error| self.fail(&format!("Cannot read the answer: {error}")))?;
+            let answer = self.ui.ask(question).map_err(|error| format!("Cannot read the answer: {error}"))?;
             match answer.trim().to_ascii_lowercase().as_str() {
                 "yes" => return Ok(true),
                 "no" | "n" => return Ok(false),

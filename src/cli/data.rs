@@ -110,6 +110,18 @@ fn text_of(bytes: Zeroizing<Vec<u8>>) -> Result<String, String> {
         .map_err(|_| "the value is not valid UTF-8; encode it, for example as base64".to_owned())
 }
 
+/// Returns the fields of a JSON object that are not null: those whose flags were given.
+pub fn given(object: Value) -> Map<String, Value> {
+    let Value::Object(mut fields) = object else { return Map::new() };
+    fields.retain(|_, value| !value.is_null());
+    fields
+}
+
+/// Converts the pairs of a `key=value` flag to a JSON object. The last value of a key counts.
+pub fn object(pairs: &[(String, String)]) -> Map<String, Value> {
+    pairs.iter().map(|(key, value)| (key.clone(), value.as_str().into())).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -6,13 +6,18 @@ use crate::{config::parse_duration, logical::time::go_duration_exact};
 
 /// A duration in nanoseconds, like Go's `time.Duration`.
 /// [`Display`](fmt::Display) writes the same text as Go's `String()`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub struct GoDuration(pub i64);
 
 impl GoDuration {
     /// Converts seconds to a duration of at most 292 years.
     pub fn from_secs(seconds: i64) -> GoDuration {
         GoDuration(seconds.saturating_mul(1_000_000_000))
+    }
+
+    /// Converts the duration. `None` if it is negative.
+    pub fn unsigned(self) -> Option<Duration> {
+        u64::try_from(self.0).ok().map(Duration::from_nanos)
     }
 
     /// Parses the value of a flag or variable: seconds, or a duration such as `1h30m` or `-7d`.
@@ -46,6 +51,12 @@ impl fmt::Display for GoDuration {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let sign = if self.0 < 0 { "-" } else { "" };
         write!(f, "{sign}{}", go_duration_exact(Duration::from_nanos(self.0.unsigned_abs())))
+    }
+}
+
+impl serde::Serialize for GoDuration {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(self)
     }
 }
 

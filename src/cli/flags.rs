@@ -4,194 +4,200 @@
 //! `=`. Parsing stops at the first argument that is not a flag, and at `--`. `clap` cannot be used,
 //! because it reads `-format` as several one-letter flags.
 
-use std::collections::HashMap;
-use std::time::Duration;
+use std::path::PathBuf;
 
-use super::duration;
+use serde::Serialize;
+
+use super::GoDuration;
 use crate::{config::nearest, logical::fields};
 
-/// Type of the value of a command-line flag.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
-    /// `-x`, `-x=true`, `-x=false`.
-    Bool,
-    /// A text.
-    Text,
-    /// An integer, in decimal or with Go's prefixes 0x, 0o and 0b.
-    Int,
-    /// A Go duration or a number of seconds.
-    Duration,
-    /// A text that can be given more than once.
-    List,
-    /// A list separated by commas, which can be given more than once.
-    CommaList,
-    /// `key=value`, which can be given more than once.
-    Map,
+/// Declares a struct whose fields are flags, in the order of the help text.
+///
+/// - `dry_run: bool => "Help text."` is the flag `-dry-run`. The type is a [`FlagValue`].
+///   A keyword gets an underscore: `type_` is `-type`.
+/// - `days: i64 = 825 => "Help text."` has a default other than that of its type.
+/// - `client: ClientFlags`, without a help text, includes the flags of another struct.
+macro_rules! flags {
+    (
+        $(#[$attribute:meta])*
+        $visibility:vis struct $name:ident {
+            $($field:ident: $type:ty $(= $default:expr)? $(=> $usage:expr)?,)*
+        }
+    ) => {
+        $(#[$attribute])*
+        $visibility struct $name {
+            $(pub $field: $type,)*
+        }
+
+        impl Default for $name {
+            fn default() -> Self {
+                Self { $($field: $crate::cli::flags!(@default $($default)?),)* }
+            }
+        }
+
+        impl $crate::cli::Flags for $name {
+            fn add_to<'a>(&'a mut self, table: &mut $crate::cli::flags::Table<'a>) {
+                $($crate::cli::flags!(@add table, &mut self.$field, $field $(, $usage)?);)*
+            }
+        }
+    };
+    (@default) => { Default::default() };
+    (@default $default:expr) => { $default.into() };
+    (@add $table:ident, $group:expr, $field:ident) => { $crate::cli::Flags::add_to($group, $table) };
+    (@add $table:ident, $value:expr, $field:ident, $usage:expr) => {
+        $crate::cli::flags::add($table, stringify!($field), $usage, $value)
+    };
+}
+pub(super) use flags;
+
+/// A struct of flags. [`flags!`] implements this.
+pub trait Flags {
+    /// Appends the flags to `table`.
+    fn add_to<'a>(&'a mut self, table: &mut Table<'a>);
 }
 
-/// A flag that a command accepts.
-#[derive(Debug, Clone, Copy)]
+/// The flags that a command accepts, each with the field that receives its value.
+pub type Table<'a> = Vec<(Flag, &'a mut dyn FlagValue)>;
+
+/// A flag as the help text shows it.
+#[derive(Clone)]
 pub struct Flag {
     /// Name without the dash.
-    pub name: &'static str,
-    /// Type of the value.
-    pub kind: Kind,
+    pub name: String,
+    /// See [`FlagValue::placeholder`].
+    pub placeholder: &'static str,
     /// Description in the help text.
     pub usage: &'static str,
 }
 
-impl Flag {
-    /// Creates a flag. `usage` is its description in the help text.
-    pub const fn new(name: &'static str, kind: Kind, usage: &'static str) -> Flag {
-        Flag { name, kind, usage }
-    }
+/// Appends the flag for the struct field `field` to `table`.
+pub fn add<'a>(table: &mut Table<'a>, field: &str, usage: &'static str, value: &'a mut dyn FlagValue) {
+    let name = field.trim_end_matches('_').replace('_', "-");
+    table.push((Flag { name, placeholder: value.placeholder(), usage }, value));
 }
 
-/// The flags on a command line with their values, and the arguments after them.
-#[derive(Default)]
-pub struct ParsedFlags {
-    values: HashMap<&'static str, Vec<Value>>,
-    /// Positional arguments.
-    pub rest: Vec<String>,
+/// Lists the flags of a struct.
+pub fn describe(flags: &mut dyn Flags) -> Vec<Flag> {
+    let mut table = Vec::new();
+    flags.add_to(&mut table);
+    table.into_iter().map(|(flag, _)| flag).collect()
 }
 
-enum Value {
-    Bool(bool),
-    Text(String),
-    Int(i64),
-    Duration(duration::GoDuration),
-    Pair(String, String),
-}
-
-impl ParsedFlags {
-    /// Parses flags up to the first argument that is not a flag.
+/// The type of a flag.
+pub trait FlagValue {
+    /// Stores the value of one occurrence of the flag.
     ///
     /// # Errors
-    /// The error text of Go's parser with Vault's types.
-    pub fn parse(flags: &[Flag], args: &[String]) -> Result<ParsedFlags, String> {
-        let mut parsed = ParsedFlags::default();
-        let mut args = args.iter();
-        while let Some(arg) = args.next() {
-            let Some((name, inline_value)) = split_flag(arg)? else {
-                if arg != "--" {
-                    parsed.rest.push(arg.clone());
-                }
-                parsed.rest.extend(args.cloned());
-                break;
-            };
-            let Some(flag) = flags.iter().find(|flag| flag.name == name) else {
-                let names: Vec<_> = flags.iter().map(|flag| flag.name).collect();
-                let hint = hint("-", name, &names);
-                return Err(format!("flag provided but not defined: -{name}{hint}"));
-            };
-            let text = match (flag.kind, inline_value) {
-                (_, Some(text)) => text,
-                (Kind::Bool, None) => "true".to_owned(),
-                (_, None) => {
-                    args.next().cloned().ok_or_else(|| format!("flag needs an argument: -{name}"))?
-                }
-            };
-            let values = parsed.values.entry(flag.name).or_default();
-            match parse_value(flag.kind, &text) {
-                Ok(new) => match flag.kind {
-                    Kind::List | Kind::CommaList | Kind::Map => values.extend(new),
-                    _ => *values = new,
-                },
-                Err(why) if flag.kind == Kind::Bool => {
-                    return Err(format!("invalid boolean value {text:?} for -{name}: {why}"));
-                }
-                Err(why) => return Err(format!("invalid value {text:?} for flag -{name}: {why}")),
+    /// The error text of Go.
+    fn set(&mut self, text: &str) -> Result<(), String>;
+
+    /// What follows the name in the help text. Empty for a boolean, which needs no value.
+    fn placeholder(&self) -> &'static str {
+        "=<string>"
+    }
+}
+
+/// Implements [`FlagValue`] for types whose last occurrence counts.
+macro_rules! single_values {
+    ($($type:ty, $placeholder:literal, $parse:expr;)*) => {$(
+        impl FlagValue for $type {
+            fn set(&mut self, text: &str) -> Result<(), String> {
+                $parse(text).map(|value| *self = value)
+            }
+
+            fn placeholder(&self) -> &'static str {
+                $placeholder
             }
         }
-        Ok(parsed)
+    )*};
+}
+
+single_values! {
+    bool, "", parse_bool;
+    i64, "=<int>", parse_int;
+    GoDuration, "=<duration>", GoDuration::parse_flag;
+    String, "=<string>", parse_text;
+    PathBuf, "=<string>", parse_text;
+    (String, String), "=<key=value>", parse_pair;
+}
+
+/// `None` if the flag is not on the command line.
+impl<T: FlagValue + Default> FlagValue for Option<T> {
+    fn set(&mut self, text: &str) -> Result<(), String> {
+        self.get_or_insert_default().set(text)
     }
 
-    /// Parses flags that may also be between and after the other arguments.
-    ///
-    /// # Errors
-    /// As [`ParsedFlags::parse`].
-    pub fn parse_interspersed(flags: &[Flag], args: &[String]) -> Result<ParsedFlags, String> {
-        // No flags follow `--`.
-        let (args, plain) = args.split_at(args.iter().position(|arg| arg == "--").unwrap_or(args.len()));
-        let mut all = ParsedFlags::parse(flags, args)?;
-        let mut rest = std::mem::take(&mut all.rest);
-        while !rest.is_empty() {
-            all.rest.push(rest.remove(0));
-            let more = ParsedFlags::parse(flags, &rest)?;
-            for (name, values) in more.values {
-                let several = flags.iter().any(|flag| {
-                    flag.name == name && matches!(flag.kind, Kind::List | Kind::CommaList | Kind::Map)
-                });
-                let known = all.values.entry(name).or_default();
-                if !several {
-                    known.clear();
-                }
-                known.extend(values);
-            }
-            rest = more.rest;
-        }
-        all.rest.extend(plain.iter().skip(1).cloned());
-        Ok(all)
+    fn placeholder(&self) -> &'static str {
+        T::default().placeholder()
+    }
+}
+
+/// A flag that can be given more than once.
+impl<T: FlagValue + Default> FlagValue for Vec<T> {
+    fn set(&mut self, text: &str) -> Result<(), String> {
+        let mut value = T::default();
+        value.set(text).map(|()| self.push(value))
     }
 
-    /// Whether the flag is on the command line.
-    pub fn has(&self, name: &str) -> bool {
-        self.values.contains_key(name)
+    fn placeholder(&self) -> &'static str {
+        T::default().placeholder()
     }
+}
 
-    /// Returns the value of a boolean flag, or `false` if it is not on the command line.
-    pub fn bool(&self, name: &str) -> bool {
-        matches!(self.last(name), Some(Value::Bool(true)))
-    }
+/// A list separated by commas, which can be given more than once.
+#[derive(Default, Serialize)]
+pub struct CommaList(pub Vec<String>);
 
-    /// Returns the value of a text flag. `None` if it is not on the command line.
-    pub fn text(&self, name: &str) -> Option<&str> {
-        match self.last(name) {
-            Some(Value::Text(text)) => Some(text),
-            _ => None,
-        }
+impl FlagValue for CommaList {
+    fn set(&mut self, text: &str) -> Result<(), String> {
+        self.0.extend(text.split(',').map(str::trim).filter(|part| !part.is_empty()).map(str::to_owned));
+        Ok(())
     }
+}
 
-    /// Returns the value of an integer flag. `None` if it is not on the command line.
-    pub fn int(&self, name: &str) -> Option<i64> {
-        match self.last(name) {
-            Some(Value::Int(number)) => Some(*number),
-            _ => None,
-        }
+/// Parses flags up to the first argument that is not a flag. Returns the arguments from there on.
+///
+/// # Errors
+/// The error text of Go's parser with Vault's types.
+pub fn parse(table: &mut Table<'_>, args: &[String]) -> Result<Vec<String>, String> {
+    let mut args = args.iter();
+    while let Some(arg) = args.next() {
+        let Some((name, inline_value)) = split_flag(arg)? else {
+            return Ok((arg != "--").then_some(arg).into_iter().chain(args).cloned().collect());
+        };
+        let Some((flag, value)) = table.iter_mut().find(|(flag, _)| flag.name == name) else {
+            let names: Vec<_> = table.iter().map(|(flag, _)| flag.name.as_str()).collect();
+            let hint = hint("-", name, &names);
+            return Err(format!("flag provided but not defined: -{name}{hint}"));
+        };
+        let is_bool = flag.placeholder.is_empty();
+        let text = match inline_value {
+            Some(text) => text,
+            None if is_bool => "true".to_owned(),
+            None => args.next().cloned().ok_or_else(|| format!("flag needs an argument: -{name}"))?,
+        };
+        value.set(&text).map_err(|why| match is_bool {
+            true => format!("invalid boolean value {text:?} for -{name}: {why}"),
+            false => format!("invalid value {text:?} for flag -{name}: {why}"),
+        })?;
     }
+    Ok(Vec::new())
+}
 
-    /// Returns the value of a duration flag, which may be negative. `None` if it is not given.
-    pub fn go_duration(&self, name: &str) -> Option<duration::GoDuration> {
-        match self.last(name) {
-            Some(Value::Duration(duration)) => Some(*duration),
-            _ => None,
-        }
+/// Parses flags that may also be between and after the other arguments. Returns those arguments.
+///
+/// # Errors
+/// As [`parse`].
+pub fn parse_interspersed(table: &mut Table<'_>, args: &[String]) -> Result<Vec<String>, String> {
+    // No flags follow `--`.
+    let (args, plain) = args.split_at(args.iter().position(|arg| arg == "--").unwrap_or(args.len()));
+    let (mut positional, mut rest) = (Vec::new(), parse(table, args)?);
+    while !rest.is_empty() {
+        positional.push(rest.remove(0));
+        rest = parse(table, &rest)?;
     }
-
-    /// Returns the value of a duration flag. `None` if it is not given or negative.
-    pub fn duration(&self, name: &str) -> Option<Duration> {
-        self.go_duration(name).and_then(|duration| u64::try_from(duration.0).ok()).map(Duration::from_nanos)
-    }
-
-    /// Returns all values of a flag that can be given more than once, in their order.
-    pub fn list(&self, name: &str) -> Vec<&str> {
-        let texts = self.values.get(name).into_iter().flatten();
-        texts
-            .filter_map(|value| if let Value::Text(text) = value { Some(text.as_str()) } else { None })
-            .collect()
-    }
-
-    /// Returns all pairs of a `key=value` flag, in their order.
-    pub fn pairs(&self, name: &str) -> Vec<(&str, &str)> {
-        fn pair(value: &Value) -> Option<(&str, &str)> {
-            if let Value::Pair(key, value) = value { Some((key, value)) } else { None }
-        }
-        self.values.get(name).into_iter().flatten().filter_map(pair).collect()
-    }
-
-    fn last(&self, name: &str) -> Option<&Value> {
-        self.values.get(name).and_then(|values| values.last())
-    }
+    positional.extend(plain.iter().skip(1).cloned());
+    Ok(positional)
 }
 
 /// Returns `; did you mean ...?` for an error message, if `word` resembles one of `names`.
@@ -219,22 +225,13 @@ fn split_flag(arg: &str) -> Result<Option<(&str, Option<String>)>, String> {
     }))
 }
 
-fn parse_value(kind: Kind, text: &str) -> Result<Vec<Value>, String> {
-    let one = |value| Ok(vec![value]);
-    match kind {
-        Kind::Bool => one(Value::Bool(parse_bool(text)?)),
-        Kind::Text | Kind::List => one(Value::Text(text.to_owned())),
-        Kind::CommaList => {
-            let parts = text.split(',').map(str::trim).filter(|part| !part.is_empty());
-            Ok(parts.map(|part| Value::Text(part.to_owned())).collect())
-        }
-        Kind::Int => one(Value::Int(parse_int(text)?)),
-        Kind::Duration => one(Value::Duration(duration::GoDuration::parse_flag(text)?)),
-        Kind::Map => match text.split_once('=') {
-            Some((key, value)) => one(Value::Pair(key.to_owned(), value.to_owned())),
-            None => Err(format!("missing = in KV pair: {text:?}")),
-        },
-    }
+fn parse_text<T: From<String>>(text: &str) -> Result<T, String> {
+    Ok(text.to_owned().into())
+}
+
+fn parse_pair(text: &str) -> Result<(String, String), String> {
+    let (key, value) = text.split_once('=').ok_or_else(|| format!("missing = in KV pair: {text:?}"))?;
+    Ok((key.to_owned(), value.to_owned()))
 }
 
 /// Parses a boolean like Go's `strconv.ParseBool`: `1`, `t`, `true`, `0`, `f`, `false` and so on.
@@ -268,71 +265,112 @@ fn parse_int(text: &str) -> Result<i64, String> {
 mod tests {
     use super::*;
 
-    const FLAGS: &[Flag] = &[
-        Flag::new("field", Kind::Text, ""),
-        Flag::new("force", Kind::Bool, ""),
-        Flag::new("version", Kind::Int, ""),
-        Flag::new("ttl", Kind::Duration, ""),
-        Flag::new("policy", Kind::List, ""),
-        Flag::new("versions", Kind::CommaList, ""),
-        Flag::new("header", Kind::Map, ""),
-    ];
+    flags! {
+        struct Example {
+            field: Option<String> => "",
+            force: bool => "",
+            version: Option<i64> => "",
+            ttl: Option<GoDuration> => "",
+            policy: Vec<String> => "",
+            group: Group,
+            header: Vec<(String, String)> => "",
+        }
+    }
 
-    fn parse(args: &[&str]) -> Result<ParsedFlags, String> {
-        ParsedFlags::parse(FLAGS, &args.iter().map(|arg| arg.to_string()).collect::<Vec<_>>())
+    flags! {
+        struct Group {
+            versions: Option<CommaList> => "",
+            type_: String = "service" => "",
+            dry_run: Option<bool> => "",
+        }
+    }
+
+    type Parsed = Result<(Example, Vec<String>), String>;
+    type Parser = fn(&mut Table<'_>, &[String]) -> Result<Vec<String>, String>;
+
+    fn parse_with(parser: Parser, args: &[&str]) -> Parsed {
+        let (mut flags, mut table) = (Example::default(), Vec::new());
+        flags.add_to(&mut table);
+        let rest = parser(&mut table, &args.iter().map(|arg| arg.to_string()).collect::<Vec<_>>())?;
+        Ok((flags, rest))
+    }
+
+    fn parse(args: &[&str]) -> Parsed {
+        parse_with(super::parse, args)
+    }
+
+    fn flags_of(args: &[&str]) -> Example {
+        parse(args).unwrap().0
+    }
+
+    #[test]
+    fn fields_give_the_names_and_their_order() {
+        let flags = describe(&mut Example::default());
+        let shown: Vec<_> = flags.iter().map(|flag| format!("{}{}", flag.name, flag.placeholder)).collect();
+        assert_eq!(
+            shown.join(" "),
+            "field=<string> force version=<int> ttl=<duration> policy=<string> versions=<string> \
+             type=<string> dry-run header=<key=value>"
+        );
+    }
+
+    #[test]
+    fn absent_flag_differs_from_an_empty_one() {
+        let absent = flags_of(&[]).group;
+        assert!(absent.type_ == "service" && absent.dry_run.is_none() && absent.versions.is_none());
+        let empty = flags_of(&["-type=", "-dry-run=false", "-versions="]).group;
+        assert!(empty.type_.is_empty() && empty.dry_run == Some(false) && empty.versions.is_some());
     }
 
     #[test]
     fn all_forms_of_a_flag_are_parsed() {
         for args in [["-field", "x"].as_slice(), &["-field=x"], &["--field", "x"], &["--field=x"]] {
-            assert_eq!(parse(args).unwrap().text("field"), Some("x"), "{args:?}");
+            assert_eq!(flags_of(args).field.as_deref(), Some("x"), "{args:?}");
         }
-        assert_eq!(parse(&["-field="]).unwrap().text("field"), Some(""));
-        assert_eq!(parse(&["-field", "-force"]).unwrap().text("field"), Some("-force"));
-        assert_eq!(parse(&["-field=a=b"]).unwrap().text("field"), Some("a=b"));
+        assert_eq!(flags_of(&["-field="]).field.as_deref(), Some(""));
+        assert_eq!(flags_of(&["-field", "-force"]).field.as_deref(), Some("-force"));
+        assert_eq!(flags_of(&["-field=a=b"]).field.as_deref(), Some("a=b"));
     }
 
     #[test]
     fn parsing_stops_at_the_first_positional_argument() {
-        let parsed = parse(&["-force", "secret/a", "-field=x"]).unwrap();
-        assert!(parsed.bool("force") && !parsed.has("field"));
-        assert_eq!(parsed.rest, ["secret/a", "-field=x"]);
-        assert_eq!(parse(&["--", "-force"]).unwrap().rest, ["-force"]);
-        assert_eq!(parse(&["-", "-force"]).unwrap().rest, ["-", "-force"]);
+        let (flags, rest) = parse(&["-force", "secret/a", "-field=x"]).unwrap();
+        assert!(flags.force && flags.field.is_none());
+        assert_eq!(rest, ["secret/a", "-field=x"]);
+        assert_eq!(parse(&["--", "-force"]).unwrap().1, ["-force"]);
+        assert_eq!(parse(&["-", "-force"]).unwrap().1, ["-", "-force"]);
     }
 
     #[test]
     fn flags_can_follow_file_arguments() {
         let args = ["-field=x", "a.log", "-policy=a", "b.log", "-policy", "b", "-force", "c.log", "-field=y"];
-        let parsed = ParsedFlags::parse_interspersed(FLAGS, &args.map(str::to_owned)).unwrap();
-        assert_eq!(parsed.rest, ["a.log", "b.log", "c.log"]);
-        assert_eq!((parsed.text("field"), parsed.bool("force")), (Some("y"), true));
-        assert_eq!(parsed.list("policy"), ["a", "b"]);
-        let parsed =
-            ParsedFlags::parse_interspersed(FLAGS, &["a", "-force", "--", "-b", "-c"].map(str::to_owned))
-                .unwrap();
-        assert!(parsed.bool("force") && parsed.rest == ["a", "-b", "-c"]);
+        let (flags, rest) = parse_with(parse_interspersed, &args).unwrap();
+        assert_eq!(rest, ["a.log", "b.log", "c.log"]);
+        assert_eq!((flags.field.as_deref(), flags.force), (Some("y"), true));
+        assert_eq!(flags.policy, ["a", "b"]);
+        let (flags, rest) = parse_with(parse_interspersed, &["a", "-force", "--", "-b", "-c"]).unwrap();
+        assert!(flags.force && rest == ["a", "-b", "-c"]);
     }
 
     #[test]
     fn boolean_flag_takes_no_separate_value() {
-        let parsed = parse(&["-force", "false"]).unwrap();
-        assert!(parsed.bool("force"));
-        assert_eq!(parsed.rest, ["false"]);
-        assert!(!parse(&["-force=false"]).unwrap().bool("force"));
+        let (flags, rest) = parse(&["-force", "false"]).unwrap();
+        assert!(flags.force);
+        assert_eq!(rest, ["false"]);
+        assert!(!flags_of(&["-force=false"]).force);
     }
 
     #[test]
     fn values_are_parsed_by_type() {
-        let parsed = parse(&["-version=0x10", "-ttl=90", "-policy=a", "-policy=b,c"]).unwrap();
+        let flags = flags_of(&["-version=0x10", "-ttl=90", "-policy=a", "-policy=b,c"]);
+        assert_eq!((flags.version, flags.ttl), (Some(16), Some(GoDuration::from_secs(90))));
+        assert_eq!(flags.policy, ["a", "b,c"]);
         assert_eq!(
-            (parsed.int("version"), parsed.duration("ttl")),
-            (Some(16), Some(Duration::from_secs(90)))
+            flags_of(&["-versions=1, 2", "-versions", "3"]).group.versions.unwrap().0,
+            ["1", "2", "3"]
         );
-        assert_eq!(parsed.list("policy"), ["a", "b,c"]);
-        assert_eq!(parse(&["-versions=1, 2", "-versions", "3"]).unwrap().list("versions"), ["1", "2", "3"]);
-        assert_eq!(parse(&["-header=a=b=c"]).unwrap().pairs("header"), [("a", "b=c")]);
-        assert_eq!(parse(&["-version=1", "-version=2"]).unwrap().int("version"), Some(2));
+        assert_eq!(flags_of(&["-header=a=b=c"]).header, [("a".to_owned(), "b=c".to_owned())]);
+        assert_eq!(flags_of(&["-version=1", "-version=2"]).version, Some(2));
     }
 
     #[test]

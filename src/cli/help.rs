@@ -1,6 +1,6 @@
 //! Generates help texts from the table of commands.
 
-use super::{Command, Flag, Kind, Program, commands, flags::hint, ui::wrap};
+use super::{Command, Flag, Program, commands, flags::hint, ui::wrap};
 
 /// Returns the help text of the program: the list of commands without subcommands.
 pub fn top_level(program: Program) -> String {
@@ -31,7 +31,7 @@ pub fn command_help(program: Program, command: &Command) -> String {
         text.push_str(&format!("\n\nSubcommands:\n{}", listing(children.into_iter())));
     }
     for (title, flags) in [
-        ("Command Options", command.flags),
+        ("Command Options", command.own_flags()),
         (if command.calls_api { "HTTP Options" } else { "Output Options" }, command.shared_flags()),
     ] {
         if command.run.is_some() && !flags.is_empty() {
@@ -65,12 +65,5 @@ fn listing<'a>(rows: impl Iterator<Item = (&'a str, &'a str)>) -> String {
 }
 
 fn option(flag: &Flag) -> String {
-    let value = match flag.kind {
-        Kind::Bool => "",
-        Kind::Text | Kind::List | Kind::CommaList => "=<string>",
-        Kind::Int => "=<int>",
-        Kind::Duration => "=<duration>",
-        Kind::Map => "=<key=value>",
-    };
-    format!("\n  -{}{value}\n      {}\n", flag.name, flag.usage)
+    format!("\n  -{}{}\n      {}\n", flag.name, flag.placeholder, flag.usage)
 }

@@ -2,7 +2,8 @@
 //!
 //! - [`commands::all`] is the table of commands. To add one, see [`commands`].
 //! - [`run`] finds the command, parses its flags ([`flags`]) and calls its function with an
-//!   [`Invocation`].
+//!   [`Invocation`] and the struct of its flags. The function returns an [`Error`], which
+//!   [`Invocation::report`] prints.
 //! - A command prints only through [`ui::Ui`] and calls a server only through [`session::Session`],
 //!   so that tests can run whole command lines in the test process.
 //! - [`output`] formats results as tables, JSON or YAML.
@@ -16,6 +17,7 @@ mod commands;
 mod confirm;
 mod data;
 mod duration;
+mod error;
 mod flags;
 mod help;
 mod output;
@@ -31,20 +33,21 @@ mod ui;
 use std::ffi::OsString;
 
 use keystead_client::environment;
+use serde_json::{Map, Value};
 
 use self::{
+    duration::GoDuration,
     environment::Environment,
-    flags::{Flag, Kind, ParsedFlags},
+    error::{Context, Error, Outcome, exit},
+    flags::{CommaList, Flag, Flags, flags},
     output::{Document, Format},
     request_error::RequestError,
     secret::Secret,
     session::Session,
+    settings::{ConnectionSettings, HttpFlags, OutputFlags},
     ui::Ui,
 };
-use crate::{
-    client::{Cause, ClientError},
-    seal,
-};
+use crate::seal;
 
 /// Runs the command line of this process, and returns its exit code.
 pub fn main(args: Vec<OsString>) -> i32 {
@@ -121,9 +124,6 @@ enum RequestMode {
     PrintPolicy,
 }
 
-/// The exit code of a command. `Err` means that the command stopped early, after printing an error.
-type Outcome = Result<i32, i32>;
-
 /// Definition of a command, or of a group of commands.
 struct Command {
     /// Full name, such as `kv put`.
@@ -134,8 +134,6 @@ struct Command {
     pub arguments: &'static str,
     /// Help text. Long lines are wrapped. Indent examples. `{program}` is the name of the program.
     pub about: &'static str,
-    /// Flags of this command.
-    pub flags: &'static [Flag],
     /// Whether the command calls the API. It then also has the flags for connections.
     pub calls_api: bool,
     /// Whether the command has the flag `-format` although it does not call the API.
@@ -146,8 +144,8 @@ struct Command {
     pub takes_files: bool,
     /// Exit code for invalid flags.
     pub usage_error_code: i32,
-    /// The function that runs the command. `None` for a group.
-    pub run: Option<fn(&mut Invocation<'_, '_>) -> Outcome>,
+    /// The function that runs the command, in [`WithFlags`] or [`NoFlags`]. `None` for a group.
+    pub run: Option<&'static dyn Action>,
 }
 
 impl Command {
@@ -157,7 +155,6 @@ impl Command {
         synopsis: "",
         arguments: "[options]",
         about: "",
-        flags: &[],
         calls_api: true,
         has_format_flag: false,
         takes_pairs: false,
@@ -166,17 +163,59 @@ impl Command {
         run: None,
     };
 
-    fn all_flags(&self) -> Vec<Flag> {
-        self.flags.iter().chain(self.shared_flags()).copied().collect()
+    /// Returns the flags of this command alone.
+    fn own_flags(&self) -> Vec<Flag> {
+        self.run.map(|action| action.flags()).unwrap_or_default()
     }
 
     /// Returns the flags that the command shares with other commands.
-    fn shared_flags(&self) -> &'static [Flag] {
+    fn shared_flags(&self) -> Vec<Flag> {
         match (self.calls_api, self.has_format_flag) {
-            (true, _) => settings::HTTP_FLAGS,
-            (false, true) => settings::FORMAT_FLAGS,
-            (false, false) => &[],
+            (true, _) => flags::describe(&mut HttpFlags::default()),
+            (false, true) => flags::describe(&mut OutputFlags::default()),
+            (false, false) => Vec::new(),
         }
+    }
+
+    fn all_flags(&self) -> Vec<Flag> {
+        [self.own_flags(), self.shared_flags()].concat()
+    }
+}
+
+/// The function of a command, whatever the type of its flags.
+trait Action {
+    /// Returns the flags that the function takes.
+    fn flags(&self) -> Vec<Flag>;
+    /// Parses the arguments in `invocation`, and calls the function.
+    fn run(&self, command: &Command, invocation: &mut Invocation<'_, '_>) -> Outcome;
+}
+
+/// The function of a command with flags. `F` is a struct from [`flags!`].
+struct WithFlags<F>(fn(&mut Invocation<'_, '_>, &F) -> Outcome);
+
+impl<F: Flags + Default> Action for WithFlags<F> {
+    fn flags(&self) -> Vec<Flag> {
+        flags::describe(&mut F::default())
+    }
+
+    fn run(&self, command: &Command, invocation: &mut Invocation<'_, '_>) -> Outcome {
+        let mut flags = F::default();
+        parse(command, invocation, Some(&mut flags))?;
+        self.0(invocation, &flags)
+    }
+}
+
+/// The function of a command that has only shared flags.
+struct NoFlags(fn(&mut Invocation<'_, '_>) -> Outcome);
+
+impl Action for NoFlags {
+    fn flags(&self) -> Vec<Flag> {
+        Vec::new()
+    }
+
+    fn run(&self, command: &Command, invocation: &mut Invocation<'_, '_>) -> Outcome {
+        parse(command, invocation, None)?;
+        self.0(invocation)
     }
 }
 
@@ -188,8 +227,8 @@ struct Invocation<'a, 'u> {
     pub environment: &'a Environment,
     /// Name with which the program was started.
     pub program: Program,
-    /// Flags of the command line.
-    pub flags: ParsedFlags,
+    /// The shared flags. They have their default values if the command does not call the API.
+    pub http: HttpFlags,
     /// Positional arguments.
     pub args: Vec<String>,
     /// Output format.
@@ -202,96 +241,52 @@ impl<'u> Invocation<'_, 'u> {
     /// Creates the client for the server of the command. It does not connect yet.
     ///
     /// # Errors
-    /// The exit code of the command, after printing the error.
-    pub fn session(&mut self) -> Result<Session, i32> {
-        Session::open(self).map_err(|why| self.fail(&why))
+    /// If an address, a file or a variable is invalid.
+    pub fn session(&self) -> Outcome<Session> {
+        Ok(Session::open(self)?)
+    }
+
+    /// Returns the connection settings from the shared flags and the environment.
+    fn settings(&self) -> ConnectionSettings<'_> {
+        ConnectionSettings { flags: &self.http, environment: self.environment }
     }
 
     /// Checks the number of positional arguments.
     ///
     /// # Errors
-    /// The exit code of the command, after printing the error.
-    pub fn expect_args(&mut self, expected: usize) -> Result<(), i32> {
+    /// If there are more or fewer.
+    pub fn expect_args(&self, expected: usize) -> Outcome {
         let got = self.args.len();
         let problem = match got.cmp(&expected) {
             std::cmp::Ordering::Equal => return Ok(()),
             std::cmp::Ordering::Less => "Not enough",
             std::cmp::Ordering::Greater => "Too many",
         };
-        Err(self.fail(&format!("{problem} arguments (expected {expected}, got {got})")))
+        Err(Error::new(format!("{problem} arguments (expected {expected}, got {got})")))
     }
 
-    /// Prints an error message to stderr, and returns exit code 1.
-    pub fn fail(&mut self, text: &str) -> i32 {
-        self.ui.error(text);
-        1
-    }
-
-    /// Prints an API error after `context`, the failed operation. Returns the exit code, mostly 2.
-    ///
-    /// If the request was not sent because of `-output-curl-string` or `-output-policy`, prints the
-    /// preview and returns 0.
-    pub fn report_api_error(&mut self, context: &str, error: &RequestError) -> i32 {
-        match error {
-            RequestError::NotSent(text) => {
-                self.ui.output(text);
-                0
-            }
-            _ => {
-                let context = if context.is_empty() { String::new() } else { format!("{context}: ") };
-                self.ui.error(&format!("{context}{error}"));
-                if let RequestError::Client(error) = error
-                    && let Some(hint) = self.connection_hint(error)
-                {
-                    self.ui.error(&format!("\n{hint}"));
-                }
-                2
-            }
-        }
-    }
-
-    /// Returns the remedy for a server that does not respond or whose certificate is not accepted.
-    fn connection_hint(&self, error: &ClientError) -> Option<String> {
-        let program = self.program.command();
-        let has_address = settings::ConnectionSettings { flags: &self.flags, environment: self.environment }
-            .address()
-            .is_some();
-        Some(match error.known_cause()? {
-            Cause::UnknownIssuer => {
-                "Set -ca-cert or VAULT_CACERT to the file with the CA certificate of the server.".to_owned()
-            }
-            Cause::WrongName => "Use an address that the certificate names, or set -tls-server-name or \
-                                 VAULT_TLS_SERVER_NAME to one of its names."
-                .to_owned(),
-            Cause::NotValidNow => format!(
-                "Replace the certificate of the server, or correct the clock of this machine. Until then, \
-                 `{program} status -tls-skip-verify` shows the state of the server."
-            ),
-            Cause::NoTls => "The server speaks HTTP: use an address that begins with http://.".to_owned(),
-            Cause::NoHttps => {
-                "This is not the port for clients. Use that of the API, normally 8200.".to_owned()
-            }
-            Cause::Refused if !has_address => "Is a server running? VAULT_ADDR is not set.".to_owned(),
-            Cause::Refused => return None,
-        })
+    /// Parses the `key=value` pairs after the first argument.
+    fn pairs(&mut self) -> Outcome<Map<String, Value>> {
+        let pairs = data::parse(self.args.get(1..).unwrap_or_default(), self.ui);
+        pairs.map_err(|why| Error::new(format!("Failed to parse K=V data: {why}")))
     }
 
     /// Prints a success message, but only with table output.
-    /// JSON and YAML output is empty without data. Returns exit code 0.
-    pub fn success(&mut self, text: &str) -> i32 {
+    /// JSON and YAML output is empty without data. It never fails.
+    pub fn success(&mut self, text: &str) -> Outcome {
         if self.format == Format::Table {
             self.ui.output(text);
         }
-        0
+        Ok(())
     }
 
-    /// Prints a response in the requested format, and returns the exit code.
-    fn print(&mut self, secret: Secret) -> i32 {
+    /// Prints a response in the requested format.
+    fn print(&mut self, secret: Secret) -> Outcome {
         secret.print(self.ui, self.format)
     }
 
-    /// Prints a response, or the text `success` if it is empty. Returns the exit code.
-    fn print_or_success(&mut self, response: Option<Secret>, success: &str) -> i32 {
+    /// Prints a response, or the text `success` if it is empty.
+    fn print_or_success(&mut self, response: Option<Secret>, success: &str) -> Outcome {
         match response {
             Some(secret) => self.print(secret),
             None => self.success(success),
@@ -353,17 +348,24 @@ fn run(args: &[String], environment: &Environment, ui: &mut Ui<'_>) -> i32 {
         ui.error_plain(&format!("{front}\n{}", help()));
         return 1;
     }
-    let Some(function) = command.run else {
+    let Some(action) = command.run else {
         ui.error_plain(&help());
         if let Some(word) = line.arguments.first() {
             ui.error(&format!("\n{}", help::unknown_command(Some(command), word)));
         }
         return 1;
     };
-    match invocation(command, program, line.arguments, environment, ui) {
-        Ok(mut invocation) => function(&mut invocation).unwrap_or_else(|code| code),
-        Err(()) => command.usage_error_code,
-    }
+    let mut invocation = Invocation {
+        ui,
+        environment,
+        program,
+        http: HttpFlags::default(),
+        args: line.arguments,
+        format: Format::Table,
+        request_mode: RequestMode::Send,
+    };
+    let outcome = action.run(command, &mut invocation);
+    invocation.report(outcome)
 }
 
 fn split(args: &[String]) -> CommandLine {
@@ -404,39 +406,42 @@ fn split(args: &[String]) -> CommandLine {
     line
 }
 
-/// Parses the flags of a command. Prints an error if they are invalid.
-fn invocation<'a, 'u>(
-    command: &'static Command,
-    program: Program,
-    arguments: Vec<String>,
-    environment: &'a Environment,
-    ui: &'a mut Ui<'u>,
-) -> Result<Invocation<'a, 'u>, ()> {
+/// Moves the flags from the arguments of `invocation` to `own` and to the fields of `invocation`.
+fn parse(command: &Command, invocation: &mut Invocation<'_, '_>, own: Option<&mut dyn Flags>) -> Outcome {
+    let invalid = |text: String| Error::new(text).with_code(command.usage_error_code);
+    let arguments = std::mem::take(&mut invocation.args);
     let named = find_global_flag(&arguments, "format", true)
-        .or_else(|| environment.non_empty("FORMAT").map(str::to_owned));
+        .or_else(|| invocation.environment.non_empty("FORMAT").map(str::to_owned));
     let has_format = command.calls_api || command.has_format_flag;
     let format = if has_format { named.unwrap_or_default() } else { String::new() };
     let Some(format) = (if format.is_empty() { Some(Format::Table) } else { Format::parse(&format) }) else {
         let hint = flags::hint("", &format, &["table", "json", "yaml", "raw", "pretty"]);
-        ui.error(&format!("Invalid output format: {}{hint}", format.to_ascii_lowercase()));
-        return Err(());
+        return Err(invalid(format!("Invalid output format: {}{hint}", format.to_ascii_lowercase())));
     };
-    let parse = if command.takes_files { ParsedFlags::parse_interspersed } else { ParsedFlags::parse };
-    let mut flags = parse(&command.all_flags(), &arguments).map_err(|why| ui.error(&why))?;
-    let args = std::mem::take(&mut flags.rest);
-    warn_about_ignored_flags(command, &args, ui);
-    if format == Format::Raw && !command.has_raw_format() {
-        ui.error("This command does not support the -format=raw option.");
-        return Err(());
+    let mut table = Vec::new();
+    if let Some(own) = own {
+        own.add_to(&mut table);
     }
-    let request_mode = if find_global_flag(&arguments, "output-curl-string", false).is_some() {
+    if command.calls_api {
+        invocation.http.add_to(&mut table);
+    } else if command.has_format_flag {
+        invocation.http.output.add_to(&mut table);
+    }
+    let parse = if command.takes_files { flags::parse_interspersed } else { flags::parse };
+    invocation.args = parse(&mut table, &arguments).map_err(invalid)?;
+    warn_about_ignored_flags(command, &invocation.args, invocation.ui);
+    if format == Format::Raw && !command.has_raw_format() {
+        return Err(invalid("This command does not support the -format=raw option.".to_owned()));
+    }
+    invocation.format = format;
+    invocation.request_mode = if find_global_flag(&arguments, "output-curl-string", false).is_some() {
         RequestMode::PrintCurl
     } else if find_global_flag(&arguments, "output-policy", false).is_some() {
         RequestMode::PrintPolicy
     } else {
         RequestMode::Send
     };
-    Ok(Invocation { ui, environment, program, flags, args, format, request_mode })
+    Ok(())
 }
 
 impl Command {
@@ -488,8 +493,15 @@ fn warn_about_ignored_flags(command: &Command, args: &[String], ui: &mut Ui<'_>)
     }
 }
 
-/// The flag `-field`, which prints only one field.
-const FIELD: Flag = Flag::new("field", Kind::Text, "Print only this field, without a newline.");
+/// Help text of `-field`.
+const FIELD: &str = "Print only this field, without a newline.";
+
+flags! {
+    /// Flags of a command that has only `-field`.
+    struct FieldFlags {
+        field: Option<String> => FIELD,
+    }
+}
 
 #[cfg(test)]
 mod tests;

@@ -2,7 +2,7 @@
 
 use serde_json::{Map, Value};
 
-use super::{Document, Format, Ui, data::parse_object, output};
+use super::{Document, Format, Outcome, Ui, data::parse_object, output};
 use crate::logical::Timestamp;
 
 /// A parsed API response of Vault's format, with lease, `data`, `auth` and `wrap_info`.
@@ -130,8 +130,8 @@ impl Secret {
         ui.server_warnings(self.warnings.as_deref().unwrap_or_default());
     }
 
-    /// Prints the response and its warnings, and returns the exit code.
-    pub fn print(self, ui: &mut Ui<'_>, format: Format) -> i32 {
+    /// Prints the response and its warnings.
+    pub fn print(self, ui: &mut Ui<'_>, format: Format) -> Outcome {
         self.print_warnings(ui);
         match format {
             Format::Table => {
@@ -139,7 +139,7 @@ impl Secret {
                 if !rows.is_empty() {
                     ui.output(&output::table(&["Key", "Value"], &rows));
                 }
-                0
+                Ok(())
             }
             _ => output::print(ui, format, self.into_document()),
         }
@@ -297,7 +297,7 @@ mod tests {
     fn printed(body: &str, format: Format) -> (String, String) {
         let (mut out, mut err) = (Vec::new(), Vec::new());
         let secret = Secret::parse(body.as_bytes()).unwrap();
-        assert_eq!(secret.print(&mut Ui::new(std::io::empty(), &mut out, &mut err), format), 0);
+        assert!(secret.print(&mut Ui::new(std::io::empty(), &mut out, &mut err), format).is_ok());
         (String::from_utf8(out).unwrap(), String::from_utf8(err).unwrap())
     }
 

@@ -16,7 +16,6 @@ use super::{
     request_preview::{
         CurlTls, canonical_header_name, escape_double_quotes, escape_single_quotes, required_policy,
     },
-    settings::ConnectionSettings,
     token_helper::TokenHelper,
 };
 use crate::client::{Address, Client, ClientConfig, HttpResponse, Scheme, Token, escape_path, escape_query};
@@ -54,8 +53,8 @@ impl Session {
     /// # Errors
     /// A message about an invalid address, file or variable.
     pub fn open(invocation: &Invocation<'_, '_>) -> Result<Session, String> {
-        let (flags, environment) = (&invocation.flags, invocation.environment);
-        let settings = ConnectionSettings { flags, environment };
+        let (settings, flags, environment) =
+            (invocation.settings(), &invocation.http, invocation.environment);
         let address = settings.address().unwrap_or(DEFAULT_ADDRESS).to_owned();
         let mut addresses = Address::parse_list(&address).map_err(|error| error.to_string())?.into_iter();
         let first = addresses.next().ok_or("the list of addresses is empty")?;
@@ -65,9 +64,9 @@ impl Session {
         config.namespace = settings.namespace();
         config.headers = settings.headers()?;
         config.timeout = settings.timeout()?;
-        config.follow_redirects = !settings.bool("disable-redirects", "DISABLE_REDIRECTS")?;
+        config.follow_redirects = !settings.bool(flags.disable_redirects, "DISABLE_REDIRECTS")?;
         config.proxies = Arc::new(environment.proxies()?);
-        config.tls_server_name = settings.text("tls-server-name", "TLS_SERVER_NAME").map(str::to_owned);
+        config.tls_server_name = settings.text(&flags.tls_server_name, "TLS_SERVER_NAME").map(str::to_owned);
         let tls = settings.tls()?;
         if config.addresses().any(|address| address.scheme() == Scheme::Https) {
             config.tls = Some(tls.build().map_err(|error| error.to_string())?);

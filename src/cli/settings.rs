@@ -6,99 +6,83 @@ use std::time::Duration;
 use http::{HeaderName, HeaderValue};
 use keystead_tls::ClientTls;
 
-use super::{Flag, Kind, ParsedFlags, duration::GoDuration, environment::Environment, flags};
+use super::{GoDuration, environment::Environment, flags};
 
-/// Flags of all commands that call the API.
-pub const HTTP_FLAGS: &[Flag] = &[
-    Flag::new(
-        "address",
-        Kind::Text,
-        "Address of the server (VAULT_ADDR); https://127.0.0.1:8200 by default. With several addresses, separated by \
-         commas, the next one is used if one does not answer.",
-    ),
-    Flag::new(
-        "agent-address",
-        Kind::Text,
-        "Address of a Vault Agent or Vault Proxy (VAULT_AGENT_ADDR), which is used instead of -address.",
-    ),
-    Flag::new("ca-cert", Kind::Text, "PEM file with trusted CA certificates (VAULT_CACERT)."),
-    Flag::new("ca-path", Kind::Text, "Directory of PEM files with trusted CA certificates (VAULT_CAPATH)."),
-    Flag::new("client-cert", Kind::Text, "PEM file with the client certificate (VAULT_CLIENT_CERT)."),
-    Flag::new(
-        "client-key",
-        Kind::Text,
-        "PEM file with the private key of the client certificate (VAULT_CLIENT_KEY).",
-    ),
-    Flag::new(
-        "tls-server-name",
-        Kind::Text,
-        "Server name for TLS (SNI), which the certificate must contain (VAULT_TLS_SERVER_NAME).",
-    ),
-    Flag::new("tls-skip-verify", Kind::Bool, "Accept any certificate. This is insecure (VAULT_SKIP_VERIFY)."),
-    Flag::new("namespace", Kind::Text, "Namespace of the request (VAULT_NAMESPACE)."),
-    Flag::new("ns", Kind::Text, "Short for -namespace."),
-    Flag::new("header", Kind::Map, "Additional request header, name=value; can be given more than once."),
-    Flag::new("mfa", Kind::List, "MFA credentials for the header X-Vault-MFA (VAULT_MFA)."),
-    Flag::new(
-        "wrap-ttl",
-        Kind::Duration,
-        "Wrap the response in a single-use token with this TTL (VAULT_WRAP_TTL).",
-    ),
-    Flag::new("policy-override", Kind::Bool, "Override soft-mandatory Sentinel policies."),
-    Flag::new("unlock-key", Kind::Text, "Key of a locked namespace. It has no effect."),
-    Flag::new("disable-redirects", Kind::Bool, "Do not follow redirects (VAULT_DISABLE_REDIRECTS)."),
-    Flag::new("non-interactive", Kind::Bool, "Do not prompt for input."),
-    Flag::new("output-curl-string", Kind::Bool, "Print the request as a curl command instead of sending it."),
-    Flag::new(
-        "output-policy",
-        Kind::Bool,
-        "Print the policy that the request requires instead of sending it.",
-    ),
-    FORMAT,
-];
+flags! {
+    /// Flags of all commands that call the API.
+    pub struct HttpFlags {
+        address: Option<String> =>
+            "Address of the server (VAULT_ADDR); https://127.0.0.1:8200 by default. With several addresses, \
+             separated by commas, the next one is used if one does not answer.",
+        agent_address: Option<String> =>
+            "Address of a Vault Agent or Vault Proxy (VAULT_AGENT_ADDR), which is used instead of -address.",
+        ca_cert: Option<String> => "PEM file with trusted CA certificates (VAULT_CACERT).",
+        ca_path: Option<String> => "Directory of PEM files with trusted CA certificates (VAULT_CAPATH).",
+        client_cert: Option<String> => "PEM file with the client certificate (VAULT_CLIENT_CERT).",
+        client_key: Option<String> =>
+            "PEM file with the private key of the client certificate (VAULT_CLIENT_KEY).",
+        tls_server_name: Option<String> =>
+            "Server name for TLS (SNI), which the certificate must contain (VAULT_TLS_SERVER_NAME).",
+        tls_skip_verify: Option<bool> => "Accept any certificate. This is insecure (VAULT_SKIP_VERIFY).",
+        namespace: Option<String> => "Namespace of the request (VAULT_NAMESPACE).",
+        ns: Option<String> => "Short for -namespace.",
+        header: Vec<(String, String)> =>
+            "Additional request header, name=value; can be given more than once.",
+        mfa: Vec<String> => "MFA credentials for the header X-Vault-MFA (VAULT_MFA).",
+        wrap_ttl: Option<GoDuration> =>
+            "Wrap the response in a single-use token with this TTL (VAULT_WRAP_TTL).",
+        policy_override: bool => "Override soft-mandatory Sentinel policies.",
+        unlock_key: Option<String> => "Key of a locked namespace. It has no effect.",
+        disable_redirects: Option<bool> => "Do not follow redirects (VAULT_DISABLE_REDIRECTS).",
+        non_interactive: bool => "Do not prompt for input.",
+        output_curl_string: bool => "Print the request as a curl command instead of sending it.",
+        output_policy: bool => "Print the policy that the request requires instead of sending it.",
+        output: OutputFlags,
+    }
+}
 
-/// Flags of commands that only format a result.
-pub const FORMAT_FLAGS: &[Flag] = &[FORMAT];
-
-const FORMAT: Flag =
-    Flag::new("format", Kind::Text, "Output format: table, json, yaml or raw (VAULT_FORMAT).");
+flags! {
+    /// Flags of all commands that format a result.
+    pub struct OutputFlags {
+        format: Option<String> => "Output format: table, json, yaml or raw (VAULT_FORMAT).",
+    }
+}
 
 /// Reads the address, TLS and other request settings from flags, or else from the environment.
 pub(super) struct ConnectionSettings<'a> {
-    pub(super) flags: &'a ParsedFlags,
+    pub(super) flags: &'a HttpFlags,
     pub(super) environment: &'a Environment,
 }
 
 impl<'a> ConnectionSettings<'a> {
     /// Returns a text setting from the flag, or else from the environment (`VAULT_<variable>`).
     /// `None` if it is empty.
-    pub(super) fn text(&self, flag: &str, variable: &str) -> Option<&'a str> {
-        self.flags.text(flag).or_else(|| self.environment.setting(variable)).filter(|text| !text.is_empty())
+    pub(super) fn text(&self, flag: &'a Option<String>, variable: &str) -> Option<&'a str> {
+        flag.as_deref().or_else(|| self.environment.setting(variable)).filter(|text| !text.is_empty())
     }
 
     /// Returns the address of the server, or of an agent between this program and the server.
     pub(super) fn address(&self) -> Option<&'a str> {
-        self.text("agent-address", "AGENT_ADDR").or(self.text("address", "ADDR"))
+        self.text(&self.flags.agent_address, "AGENT_ADDR").or(self.text(&self.flags.address, "ADDR"))
     }
 
     /// Returns a boolean setting from the flag, or else from the environment (`VAULT_<variable>`).
-    pub(super) fn bool(&self, flag: &str, variable: &str) -> Result<bool, String> {
+    pub(super) fn bool(&self, flag: Option<bool>, variable: &str) -> Result<bool, String> {
         match self.environment.non_empty(variable) {
-            _ if self.flags.has(flag) => Ok(self.flags.bool(flag)),
-            Some(text) => flags::parse_bool(text).map_err(|_| {
+            Some(text) if flag.is_none() => flags::parse_bool(text).map_err(|_| {
                 format!(
                     "could not parse {}: {text:?} is not a boolean",
                     self.environment.variable_name(variable)
                 )
             }),
-            None => Ok(false),
+            _ => Ok(flag.unwrap_or(false)),
         }
     }
 
     /// Returns the namespace in the format of the header `X-Vault-Namespace`: `a/b/`.
     pub(super) fn namespace(&self) -> Option<String> {
-        let short = self.text("ns", "NAMESPACE").filter(|_| self.flags.has("ns"));
-        short.or(self.text("namespace", "NAMESPACE")).and_then(canonical_namespace)
+        let short = self.text(&self.flags.ns, "NAMESPACE").filter(|_| self.flags.ns.is_some());
+        short.or(self.text(&self.flags.namespace, "NAMESPACE")).and_then(canonical_namespace)
     }
 
     fn duration(&self, variable: &str) -> Result<Option<GoDuration>, String> {
@@ -131,7 +115,7 @@ impl<'a> ConnectionSettings<'a> {
 
     /// Returns the TTL for response wrapping, if it is requested.
     pub(super) fn wrap_ttl(&self) -> Result<Option<GoDuration>, String> {
-        let ttl = match self.flags.go_duration("wrap-ttl") {
+        let ttl = match self.flags.wrap_ttl {
             None => self.duration("WRAP_TTL")?,
             given => given,
         };
@@ -140,7 +124,7 @@ impl<'a> ConnectionSettings<'a> {
 
     /// Returns the headers of `-header`.
     pub(super) fn headers(&self) -> Result<Vec<(HeaderName, HeaderValue)>, String> {
-        let parse = |(name, value): (&str, &str)| {
+        let parse = |(name, value): &(String, String)| {
             let refused = || format!("invalid header {name:?} in -header");
             let header = HeaderName::try_from(name).map_err(|_| refused())?;
             // Specific flags set these headers.
@@ -149,12 +133,12 @@ impl<'a> ConnectionSettings<'a> {
             }
             Ok((header, HeaderValue::try_from(value).map_err(|_| refused())?))
         };
-        self.flags.pairs("header").into_iter().map(parse).collect()
+        self.flags.header.iter().map(parse).collect()
     }
 
     /// Returns the headers of the flags `-mfa` and `-policy-override`.
     pub(super) fn request_headers(&self) -> Result<Vec<(HeaderName, HeaderValue)>, String> {
-        let mut credentials = self.flags.list("mfa");
+        let mut credentials: Vec<_> = self.flags.mfa.iter().map(String::as_str).collect();
         if credentials.is_empty() {
             credentials.extend(self.environment.non_empty("MFA"));
         }
@@ -163,7 +147,7 @@ impl<'a> ConnectionSettings<'a> {
             let value = HeaderValue::try_from(credential).map_err(|_| "invalid value of -mfa".to_owned())?;
             headers.push((HeaderName::from_static("x-vault-mfa"), value));
         }
-        if self.flags.bool("policy-override") {
+        if self.flags.policy_override {
             let name = HeaderName::from_static("x-vault-policy-override");
             headers.push((name, HeaderValue::from_static("true")));
         }
@@ -173,15 +157,15 @@ impl<'a> ConnectionSettings<'a> {
     /// Returns the TLS settings of the client.
     pub(super) fn tls(&self) -> Result<ClientTls, String> {
         let path = |flag, variable| self.text(flag, variable).map(PathBuf::from);
-        let ca_file = path("ca-cert", "CACERT");
+        let ca_file = path(&self.flags.ca_cert, "CACERT");
         Ok(ClientTls {
             // As in Vault, `-ca-cert` overrides `-ca-path`.
-            ca_path: path("ca-path", "CAPATH").filter(|_| ca_file.is_none()),
+            ca_path: path(&self.flags.ca_path, "CAPATH").filter(|_| ca_file.is_none()),
             ca_file,
-            client_cert: path("client-cert", "CLIENT_CERT"),
-            client_key: path("client-key", "CLIENT_KEY"),
-            server_name: self.text("tls-server-name", "TLS_SERVER_NAME").map(str::to_owned),
-            skip_verify: self.bool("tls-skip-verify", "SKIP_VERIFY")?,
+            client_cert: path(&self.flags.client_cert, "CLIENT_CERT"),
+            client_key: path(&self.flags.client_key, "CLIENT_KEY"),
+            server_name: self.text(&self.flags.tls_server_name, "TLS_SERVER_NAME").map(str::to_owned),
+            skip_verify: self.bool(self.flags.tls_skip_verify, "SKIP_VERIFY")?,
             ..ClientTls::default()
         })
     }
@@ -195,6 +179,7 @@ fn canonical_namespace(namespace: &str) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cli::Flags;
 
     fn settings_of<T>(
         environment: &Environment,
@@ -202,7 +187,9 @@ mod tests {
         see: impl Fn(ConnectionSettings<'_>) -> T,
     ) -> T {
         let args: Vec<_> = args.iter().map(|arg| arg.to_string()).collect();
-        let flags = ParsedFlags::parse(HTTP_FLAGS, &args).unwrap();
+        let (mut flags, mut table) = (HttpFlags::default(), Vec::new());
+        flags.add_to(&mut table);
+        flags::parse(&mut table, &args).unwrap();
         see(ConnectionSettings { flags: &flags, environment })
     }
 
@@ -216,7 +203,9 @@ mod tests {
         assert_eq!(address(&["-address=http://f"]).as_deref(), Some("http://f"));
         assert_eq!(address(&["-agent-address=http://a", "-address=http://f"]).as_deref(), Some("http://a"));
         let skip = |args: &[&str]| {
-            settings_of(&environment, args, |settings| settings.bool("tls-skip-verify", "SKIP_VERIFY"))
+            settings_of(&environment, args, |settings| {
+                settings.bool(settings.flags.tls_skip_verify, "SKIP_VERIFY")
+            })
         };
         assert_eq!((skip(&[]), skip(&["-tls-skip-verify=false"])), (Ok(true), Ok(false)));
     }
@@ -225,8 +214,9 @@ mod tests {
     fn invalid_variable_is_named_in_the_error() {
         let environment =
             Environment::default().with("VAULT_SKIP_VERIFY", "maybe").with("KEYSTEAD_CLIENT_TIMEOUT", "x");
-        let error =
-            settings_of(&environment, &[], |settings| settings.bool("tls-skip-verify", "SKIP_VERIFY"));
+        let error = settings_of(&environment, &[], |settings| {
+            settings.bool(settings.flags.tls_skip_verify, "SKIP_VERIFY")
+        });
         assert!(error.unwrap_err().contains("VAULT_SKIP_VERIFY"));
         let error = settings_of(&environment, &[], |settings| settings.timeout());
         assert!(error.unwrap_err().contains("KEYSTEAD_CLIENT_TIMEOUT"));

@@ -706,6 +706,13 @@ fn curl_command_and_policy_replace_the_request() {
 }
 
 #[test]
+fn preview_is_exit_code_0_whatever_the_code_for_errors() {
+    let outcome = keystead(&Environment::default(), "", &["status", "-output-curl-string"]);
+    assert_eq!((outcome.code, outcome.err.as_str()), (0, ""));
+    assert!(outcome.out.starts_with("curl "), "{}", outcome.out);
+}
+
+#[test]
 fn tls_commands_do_not_overwrite_files() {
     use std::os::unix::fs::PermissionsExt;
     let directory = tempfile::tempdir().unwrap();

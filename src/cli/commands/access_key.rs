@@ -3,7 +3,9 @@
 use serde_json::{Map, Value, json};
 
 use super::logical::{print_or_field, trim_path};
-use crate::cli::{Command, FIELD, Flag, Format, Invocation, Kind, Outcome, output};
+use crate::cli::{
+    Command, Context, Error, FIELD, Format, Invocation, NoFlags, Outcome, WithFlags, flags, output,
+};
 
 const PATH: &str = "sys/access-keys";
 
@@ -21,18 +23,13 @@ pub const COMMANDS: &[Command] = &[
         about: "Creates an access key, and shows its secret key once. It is valid until it is revoked, also \
                 after the current token has ended:\n\n    \
                 $ {program} access-key create -policy=key-admin -description=\"storage team\"",
-        flags: &[
-            FIELD,
-            Flag::new("policy", Kind::List, "Name of an ACL policy; can be given more than once."),
-            Flag::new("description", Kind::Text, "What the access key is for."),
-        ],
-        run: Some(create),
+        run: Some(&WithFlags(create)),
         ..Command::DEFAULT
     },
     Command {
         name: "access-key list",
         synopsis: "Lists the access keys",
-        run: Some(list),
+        run: Some(&NoFlags(list)),
         ..Command::DEFAULT
     },
     Command {
@@ -40,36 +37,38 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "Revokes an access key",
         arguments: "[options] ACCESS_KEY",
         about: "Revokes an access key. Every node refuses it from then on.",
-        run: Some(revoke),
+        run: Some(&NoFlags(revoke)),
         ..Command::DEFAULT
     },
 ];
 
-fn create(invocation: &mut Invocation<'_, '_>) -> Outcome {
-    invocation.expect_args(0)?;
-    if !invocation.flags.has("policy") {
-        return Err(invocation.fail("Name the policies of the access key with -policy"));
+flags! {
+    struct CreateFlags {
+        field: Option<String> => FIELD,
+        policy: Vec<String> => "Name of an ACL policy; can be given more than once.",
+        description: String => "What the access key is for.",
     }
-    let flags = &invocation.flags;
-    let body =
-        json!({ "policies": flags.list("policy"), "description": flags.text("description").unwrap_or("") });
+}
+
+fn create(invocation: &mut Invocation<'_, '_>, flags: &CreateFlags) -> Outcome {
+    invocation.expect_args(0)?;
+    if flags.policy.is_empty() {
+        return Err(Error::new("Name the policies of the access key with -policy"));
+    }
+    let body = json!({ "policies": flags.policy, "description": flags.description });
     let session = invocation.session()?;
-    let response = session.send("POST", PATH, Some(&body));
-    let response =
-        response.map_err(|error| invocation.report_api_error("Error creating access key", &error))?;
-    Ok(response.map_or(0, |secret| print_or_field(invocation, secret)))
+    let response = session.send("POST", PATH, Some(&body)).context("Error creating access key")?;
+    response.map_or(Ok(()), |secret| print_or_field(invocation, secret, flags.field.as_deref()))
 }
 
 fn list(invocation: &mut Invocation<'_, '_>) -> Outcome {
     invocation.expect_args(0)?;
     let session = invocation.session()?;
-    let response = session.list(PATH);
-    let response =
-        response.map_err(|error| invocation.report_api_error("Error listing access keys", &error))?;
+    let response = session.list(PATH).context("Error listing access keys")?;
     let keys: Map<String, Value> = response.and_then(|secret| secret.key_info().cloned()).unwrap_or_default();
     let (ui, format) = invocation.printer();
     if format != Format::Table {
-        return Ok(output::print(ui, format, keys.into()));
+        return output::print(ui, format, keys.into());
     }
     let row = |(id, key): (&String, &Value)| {
         let fields = ["policies", "creation_time", "created_by", "description"];
@@ -77,14 +76,13 @@ fn list(invocation: &mut Invocation<'_, '_>) -> Outcome {
     };
     let rows: Vec<Vec<String>> = keys.iter().map(row).collect();
     ui.output(&output::table(&["Access Key", "Policies", "Created", "Created By", "Description"], &rows));
-    Ok(0)
+    Ok(())
 }
 
 fn revoke(invocation: &mut Invocation<'_, '_>) -> Outcome {
     invocation.expect_args(1)?;
     let id = trim_path(&invocation.args[0]).to_owned();
     let session = invocation.session()?;
-    let response = session.delete(&format!("{PATH}/{id}"), &[]);
-    response.map_err(|error| invocation.report_api_error("Error revoking access key", &error))?;
-    Ok(invocation.success(&format!("Success! Revoked access key: {id}")))
+    session.delete(&format!("{PATH}/{id}"), &[]).context("Error revoking access key")?;
+    invocation.success(&format!("Success! Revoked access key: {id}"))
 }

@@ -8,7 +8,10 @@ use serde_json::{Map, Value, json};
 use super::logical::trim_path;
 use crate::{
     audit::chain::{ChainHead, Fault, StoredDevice, Verifier, VerifyReport},
-    cli::{Command, Document, Flag, Format, Invocation, Kind, Outcome, data, output},
+    cli::{
+        Command, Context, Document, Error, Format, Invocation, NoFlags, Outcome, WithFlags, exit, flags,
+        output,
+    },
     logical::time::parse_rfc3339,
 };
 
@@ -26,27 +29,21 @@ pub const COMMANDS: &[Command] = &[
         arguments: "[options] TYPE [CONFIG K=V...]",
         about: "Enables an audit device on every node:\n\n    \
                 $ {program} audit enable file file_path=/var/log/vault_audit.log",
-        flags: &[
-            Flag::new("description", Kind::Text, "Human-readable description."),
-            Flag::new("local", Kind::Bool, "Do not replicate the device to other clusters."),
-            Flag::new("path", Kind::Text, "Path of the device; by default its type."),
-        ],
         takes_pairs: true,
-        run: Some(enable),
+        run: Some(&WithFlags(enable)),
         ..Command::DEFAULT
     },
     Command {
         name: "audit disable",
         synopsis: "Disables an audit device",
         arguments: "[options] PATH",
-        run: Some(disable),
+        run: Some(&NoFlags(disable)),
         ..Command::DEFAULT
     },
     Command {
         name: "audit list",
         synopsis: "Lists the enabled audit devices",
-        flags: &[Flag::new("detailed", Kind::Bool, "Also show the options.")],
-        run: Some(list),
+        run: Some(&WithFlags(list)),
         ..Command::DEFAULT
     },
     Command {
@@ -54,7 +51,7 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "Hashes a value as an audit device does",
         arguments: "[options] PATH VALUE",
         about: "Hashes a value as an audit device does, so that you can search for it in the log. Use - to read the value from stdin.",
-        run: Some(hash),
+        run: Some(&NoFlags(hash)),
         ..Command::DEFAULT
     },
     Command {
@@ -65,9 +62,8 @@ pub const COMMANDS: &[Command] = &[
                 that they are complete from the first entry to the last one that the vault has confirmed. \
                 List the oldest file first. The exit code is 0 if this is true, otherwise 2.\n\n    $ {program} audit verify \
                 audit.log.1 audit.log",
-        flags: VERIFY_FLAGS,
         takes_files: true,
-        run: Some(verify),
+        run: Some(&WithFlags(verify)),
         ..Command::DEFAULT
     },
     Command {
@@ -76,11 +72,10 @@ pub const COMMANDS: &[Command] = &[
         arguments: "[options] FILE...",
         about: "Prints the entries that match all given options. It works offline.\n\n    $ {program} audit \
                 query -path=secret/ -operation=update -since=2026-11-23T10:00:00Z audit.log",
-        flags: QUERY_FLAGS,
         calls_api: false,
         has_format_flag: true,
         takes_files: true,
-        run: Some(query),
+        run: Some(&WithFlags(query)),
         ..Command::DEFAULT
     },
 ];
@@ -88,68 +83,54 @@ pub const COMMANDS: &[Command] = &[
 /// How long `audit verify` waits until the vault has confirmed an entry of a new device.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(8);
 
-const VERIFY_FLAGS: &[Flag] = &[
-    Flag::new("allow-later-start", Kind::Bool, "Accept that log rotation has removed the oldest files."),
-    Flag::new("device", Kind::Text, "Path of the audit device; \"file\" by default."),
-    Flag::new(
-        "node",
-        Kind::Text,
-        "Node that wrote the files; by default the one that the first entry names.",
-    ),
-];
+flags! {
+    struct EnableFlags {
+        description: String => "Human-readable description.",
+        local: bool => "Do not replicate the device to other clusters.",
+        path: Option<String> => "Path of the device; by default its type.",
+    }
+}
 
-const QUERY_FLAGS: &[Flag] = &[
-    Flag::new("since", Kind::Text, "Only entries from this time on (RFC 3339)."),
-    Flag::new("until", Kind::Text, "Only entries before this time (RFC 3339)."),
-    Flag::new("path", Kind::Text, "Path of the request. With a slash at the end, all paths below it."),
-    Flag::new("accessor", Kind::Text, "Accessor of the token, as the entries show it."),
-    Flag::new("key", Kind::Text, "Name that is a segment of the path, such as a key."),
-    Flag::new("operation", Kind::Text, "Operation: read, list, update, patch or delete."),
-    Flag::new("result", Kind::Text, "Result: ok or error."),
-    Flag::new("type", Kind::Text, "Type of the entry: request or response."),
-];
-
-fn enable(invocation: &mut Invocation<'_, '_>) -> Outcome {
+fn enable(invocation: &mut Invocation<'_, '_>, flags: &EnableFlags) -> Outcome {
     let Some(kind) = invocation.args.first().map(|kind| trim_path(kind).to_owned()) else {
-        return Err(invocation
-            .fail("Error! Missing an argument. The audit type is missing: give file, syslog or socket"));
+        return Err(Error::new(
+            "Error! Missing an argument. The audit type is missing: give file, syslog or socket",
+        ));
     };
-    let options = match data::parse(&invocation.args[1..], invocation.ui) {
-        Ok(options) => options,
-        Err(why) => return Err(invocation.fail(&format!("Failed to parse K=V data: {why}"))),
-    };
-    let flags = &invocation.flags;
-    let path = flags.text("path").map(trim_path).filter(|path| !path.is_empty()).unwrap_or(&kind).to_owned();
+    let options = invocation.pairs()?;
+    let path = flags.path.as_deref().map(trim_path).filter(|path| !path.is_empty()).unwrap_or(&kind);
     let body = json!({
         "type": kind,
-        "description": flags.text("description").unwrap_or_default(),
+        "description": flags.description,
         "options": options,
-        "local": flags.bool("local"),
+        "local": flags.local,
     });
     let session = invocation.session()?;
-    let response = session.send("PUT", &format!("sys/audit/{path}"), Some(&body));
-    response.map_err(|error| invocation.report_api_error("Error enabling audit device", &error))?;
+    session.send("PUT", &format!("sys/audit/{path}"), Some(&body)).context("Error enabling audit device")?;
     invocation.ui.output(&format!("Success! Enabled the {kind} audit device at: {path}/"));
-    Ok(0)
+    Ok(())
 }
 
 fn disable(invocation: &mut Invocation<'_, '_>) -> Outcome {
     invocation.expect_args(1)?;
     let path = trim_path(&invocation.args[0]).to_owned();
     let session = invocation.session()?;
-    let response = session.delete(&format!("sys/audit/{path}"), &[]);
-    response.map_err(|error| invocation.report_api_error("Error disabling audit device", &error))?;
+    session.delete(&format!("sys/audit/{path}"), &[]).context("Error disabling audit device")?;
     invocation.ui.output(&format!("Success! Disabled audit device (if it was enabled) at: {path}/"));
-    Ok(0)
+    Ok(())
 }
 
-fn list(invocation: &mut Invocation<'_, '_>) -> Outcome {
+flags! {
+    struct ListFlags {
+        detailed: bool => "Also show the options.",
+    }
+}
+
+fn list(invocation: &mut Invocation<'_, '_>, flags: &ListFlags) -> Outcome {
     invocation.expect_args(0)?;
     let session = invocation.session()?;
-    let response = session.read("sys/audit", &[]);
-    let response = response.map_err(|error| invocation.report_api_error("Error listing audits", &error))?;
+    let response = session.read("sys/audit", &[]).context("Error listing audits")?;
     let devices = response.and_then(|secret| secret.data).unwrap_or_default();
-    let detailed = invocation.flags.bool("detailed");
     let (ui, format) = invocation.printer();
     if format != Format::Table {
         let entry = |device: &Value| {
@@ -159,18 +140,18 @@ fn list(invocation: &mut Invocation<'_, '_>) -> Outcome {
             Document::object(fields)
         };
         let shown = devices.iter().map(|(path, device)| (path.clone(), entry(device)));
-        return Ok(output::print(ui, format, Document::Object(shown.collect())));
+        return output::print(ui, format, Document::Object(shown.collect()));
     }
     if devices.is_empty() {
         ui.output("No audit devices are enabled.");
-        return Err(2);
+        return exit(2);
     }
     let text = |device: &Value, name: &str| device.get(name).map(output::format_go).unwrap_or_default();
     let rows: Vec<Vec<String>> = devices
         .iter()
         .map(|(path, device)| {
             let mut row = vec![path.clone(), text(device, "type"), text(device, "description")];
-            if detailed {
+            if flags.detailed {
                 let local = device.get("local").and_then(Value::as_bool).unwrap_or(false);
                 row.push(if local { "local" } else { "replicated" }.to_owned());
                 let options = device.get("options").and_then(Value::as_object).into_iter().flatten();
@@ -181,12 +162,12 @@ fn list(invocation: &mut Invocation<'_, '_>) -> Outcome {
             row
         })
         .collect();
-    let header: &[&str] = match detailed {
+    let header: &[&str] = match flags.detailed {
         true => &["Path", "Type", "Description", "Replication", "Options"],
         false => &["Path", "Type", "Description"],
     };
     ui.output(&output::table(header, &rows));
-    Ok(0)
+    Ok(())
 }
 
 fn hash(invocation: &mut Invocation<'_, '_>) -> Outcome {
@@ -194,29 +175,30 @@ fn hash(invocation: &mut Invocation<'_, '_>) -> Outcome {
     let path = trim_path(&invocation.args[0]).to_owned();
     let value = std::mem::take(&mut invocation.args[1]);
     let value = match value.as_str() {
-        "-" => match invocation.ui.read_input() {
-            Ok(bytes) => String::from_utf8_lossy(&bytes).trim_end_matches('\n').to_owned(),
-            Err(error) => return Err(invocation.fail(&error.to_string())),
-        },
+        "-" => {
+            let bytes = invocation.ui.read_input().map_err(|error| error.to_string())?;
+            String::from_utf8_lossy(&bytes).trim_end_matches('\n').to_owned()
+        }
         _ => value,
     };
     let session = invocation.session()?;
-    let response = session.send("POST", &format!("sys/audit-hash/{path}"), Some(&json!({ "input": value })));
-    let response = response.map_err(|error| invocation.report_api_error("Error hashing", &error))?;
+    let response = session
+        .send("POST", &format!("sys/audit-hash/{path}"), Some(&json!({ "input": value })))
+        .context("Error hashing")?;
     let found = response.and_then(|secret| secret.data).and_then(|mut data| data.remove("hash"));
     let (ui, format) = invocation.printer();
     match (format, found) {
         (Format::Table, found) => ui.output(found.as_ref().and_then(Value::as_str).unwrap_or_default()),
-        (_, found) => return Ok(output::print(ui, format, json!({ "hash": found }).into())),
+        (_, found) => return output::print(ui, format, json!({ "hash": found }).into()),
     }
-    Ok(0)
+    Ok(())
 }
 
 /// Returns the files among the arguments. At least one is required.
-fn files(invocation: &mut Invocation<'_, '_>) -> Result<Vec<String>, i32> {
+fn files(invocation: &mut Invocation<'_, '_>) -> Outcome<Vec<String>> {
     let files = std::mem::take(&mut invocation.args);
     if files.is_empty() {
-        return Err(invocation.fail("Not enough arguments (expected at least 1, got 0)"));
+        return Err(Error::new("Not enough arguments (expected at least 1, got 0)"));
     }
     Ok(files)
 }
@@ -235,30 +217,37 @@ fn lines(paths: &[String], mut take: impl FnMut(&str) -> bool) -> Result<(), Str
     Ok(())
 }
 
-fn verify(invocation: &mut Invocation<'_, '_>) -> Outcome {
+flags! {
+    struct VerifyFlags {
+        allow_later_start: bool => "Accept that log rotation has removed the oldest files.",
+        device: String = "file" => "Path of the audit device; \"file\" by default.",
+        node: Option<String> => "Node that wrote the files; by default the one that the first entry names.",
+    }
+}
+
+fn verify(invocation: &mut Invocation<'_, '_>, flags: &VerifyFlags) -> Outcome {
     let files = files(invocation)?;
-    let device = invocation.flags.text("device").unwrap_or("file").to_owned();
     let session = invocation.session()?;
     let deadline = Instant::now() + CONFIRMATION_TIMEOUT;
     loop {
         // The file of a new device is empty until it records this request.
-        let response = session.read(&format!("sys/audit-key/{}", trim_path(&device)), &[]);
-        let response = response
-            .map_err(|error| invocation.report_api_error("Error reading the audit device's key", &error))?;
-        let node = match invocation.flags.text("node").map(str::to_owned) {
+        let response = session
+            .read(&format!("sys/audit-key/{}", trim_path(&flags.device)), &[])
+            .context("Error reading the audit device's key")?;
+        let node = match flags.node.clone() {
             Some(node) => node,
-            None => node_of(&files).map_err(|why| invocation.fail(&why))?,
+            None => node_of(&files)?,
         };
         let Some(devices) =
             parse_devices(&response.and_then(|secret| secret.data).unwrap_or_default(), &node)
         else {
-            return Err(invocation.fail("the response of the server about the audit device is invalid"));
+            return Err(Error::new("the response of the server about the audit device is invalid"));
         };
-        let mut verifier = Verifier::new(devices, invocation.flags.bool("allow-later-start"));
-        lines(&files, |line| verifier.check_line(line)).map_err(|why| invocation.fail(&why))?;
+        let mut verifier = Verifier::new(devices, flags.allow_later_start);
+        lines(&files, |line| verifier.check_line(line))?;
         let report = verifier.finish();
         if report.fault != Some((0, Fault::Unconfirmed)) || Instant::now() >= deadline {
-            return Ok(print_report(invocation, &report, &node));
+            return print_report(invocation, &report, &node);
         }
         std::thread::sleep(Duration::from_millis(500));
     }
@@ -277,8 +266,8 @@ fn node_of(files: &[String]) -> Result<String, String> {
     Ok(node.unwrap_or_default())
 }
 
-/// Prints the result of `audit verify`, and returns its exit code.
-fn print_report(invocation: &mut Invocation<'_, '_>, report: &VerifyReport, node: &str) -> i32 {
+/// Prints the result of `audit verify`.
+fn print_report(invocation: &mut Invocation<'_, '_>, report: &VerifyReport, node: &str) -> Outcome {
     let fault = report.fault.as_ref().map(|(line, fault)| describe_fault(*line, fault, node));
     let code = if fault.is_none() { 0 } else { 2 };
     let (ui, format) = invocation.printer();
@@ -293,8 +282,9 @@ fn print_report(invocation: &mut Invocation<'_, '_>, report: &VerifyReport, node
             "proved": fault.is_none(),
             "unproven": report.unproven,
         });
-        output::print(ui, format, shown.into());
-        return code;
+        let printed = output::print(ui, format, shown.into());
+        invocation.report(printed);
+        return exit(code);
     }
     match &fault {
         None => ui.output(&format!("Verified: {} entries are unchanged.", report.entries)),
@@ -312,7 +302,7 @@ fn print_report(invocation: &mut Invocation<'_, '_>, report: &VerifyReport, node
             report.unproven
         ));
     }
-    code
+    exit(code)
 }
 
 /// Parses the response of `sys/audit-key`: the disabled devices, then the enabled one.
@@ -381,24 +371,42 @@ fn describe_fault(line: u64, fault: &Fault, node: &str) -> String {
     format!("line {line}: {what}")
 }
 
-fn query(invocation: &mut Invocation<'_, '_>) -> Outcome {
+flags! {
+    struct QueryFlags {
+        since: Option<String> => "Only entries from this time on (RFC 3339).",
+        until: Option<String> => "Only entries before this time (RFC 3339).",
+        path: Option<String> => "Path of the request. With a slash at the end, all paths below it.",
+        accessor: Option<String> => "Accessor of the token, as the entries show it.",
+        key: Option<String> => "Name that is a segment of the path, such as a key.",
+        operation: Option<String> => "Operation: read, list, update, patch or delete.",
+        result: Option<String> => "Result: ok or error.",
+        type_: Option<String> => "Type of the entry: request or response.",
+    }
+}
+
+fn query(invocation: &mut Invocation<'_, '_>, flags: &QueryFlags) -> Outcome {
     let files = files(invocation)?;
-    let flags = &invocation.flags;
-    let given = |name: &str| flags.text(name).filter(|text| !text.is_empty()).map(str::to_owned);
-    let [since, until, path, accessor, key, operation, result, kind] =
-        ["since", "until", "path", "accessor", "key", "operation", "result", "type"].map(given);
+    let [since, until, path, accessor, key, operation, result, kind] = [
+        &flags.since,
+        &flags.until,
+        &flags.path,
+        &flags.accessor,
+        &flags.key,
+        &flags.operation,
+        &flags.result,
+        &flags.type_,
+    ]
+    .map(|text| text.clone().filter(|text| !text.is_empty()));
     let mut times = [None; 2];
     for (time, given) in times.iter_mut().zip([&since, &until]) {
         let Some(text) = given else { continue };
         *time = parse_rfc3339(text);
         if time.is_none() {
-            return Err(
-                invocation.fail(&format!("invalid time {text:?}: write it like 2026-11-23T10:00:00Z"))
-            );
+            return Err(Error::new(format!("invalid time {text:?}: write it like 2026-11-23T10:00:00Z")));
         }
     }
     if result.as_deref().is_some_and(|result| !matches!(result, "ok" | "error")) {
-        return Err(invocation.fail("-result must be ok or error"));
+        return Err(Error::new("-result must be ok or error"));
     }
     let [since, until] = times;
     let fits = |entry: &Value| {
@@ -415,7 +423,7 @@ fn query(invocation: &mut Invocation<'_, '_>) -> Outcome {
             && result.as_deref().is_none_or(|result| (result == "error") == failed)
     };
     let (mut found, mut unread) = (Vec::new(), 0_u64);
-    let read = lines(&files, |line| {
+    lines(&files, |line| {
         let start = line.find('{').unwrap_or(0);
         match serde_json::from_str::<Value>(&line[start..]) {
             Ok(entry) if fits(&entry) => found.push(entry),
@@ -423,8 +431,7 @@ fn query(invocation: &mut Invocation<'_, '_>) -> Outcome {
             Err(_) => unread += 1,
         }
         true
-    });
-    read.map_err(|why| invocation.fail(&why))?;
+    })?;
     let (ui, format) = invocation.printer();
     if found.is_empty() && accessor.is_some_and(|accessor| !accessor.starts_with("hmac-sha256:")) {
         ui.warn("Audit entries contain hashed accessors by default. Search for the hash, which \"audit hash DEVICE ACCESSOR\" prints.");
@@ -435,7 +442,7 @@ fn query(invocation: &mut Invocation<'_, '_>) -> Outcome {
         ));
     }
     if format != Format::Table {
-        return Ok(output::print(ui, format, Value::Array(found).into()));
+        return output::print(ui, format, Value::Array(found).into());
     }
     let rows: Vec<Vec<String>> = found
         .iter()
@@ -454,5 +461,5 @@ fn query(invocation: &mut Invocation<'_, '_>) -> Outcome {
         })
         .collect();
     ui.output(&output::table(&["Time", "Type", "Operation", "Path", "Who", "From", "Result"], &rows));
-    Ok(0)
+    Ok(())
 }

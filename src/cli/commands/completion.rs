@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::cli::{Command, Invocation, Outcome};
+use crate::cli::{Command, Error, Flag, Invocation, NoFlags, Outcome};
 
 use super::all;
 
@@ -16,7 +16,7 @@ pub const COMMANDS: &[Command] = &[Command {
             $ {program} completion zsh > \"${fpath[1]}/_{program}\"\n    \
             $ {program} completion fish > ~/.config/fish/completions/{program}.fish",
     calls_api: false,
-    run: Some(run),
+    run: Some(&NoFlags(run)),
     ..Command::DEFAULT
 }];
 
@@ -40,26 +40,24 @@ fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
         "fish" => fish(program),
         other => {
             let text = format!("There is no completion for {other:?}. Use bash, zsh or fish");
-            return Err(invocation.fail(&text));
+            return Err(Error::new(text));
         }
     };
     invocation.ui.output(script.trim_end());
-    Ok(0)
+    Ok(())
 }
 
 /// Possible completions after a command, each with a description.
 struct Words {
     subcommands: Vec<(&'static str, &'static str)>,
-    flags: Vec<(&'static str, &'static str)>,
+    flags: Vec<Flag>,
 }
 
 /// Returns the possible completions by command name. The empty name is the program itself.
 fn words() -> BTreeMap<&'static str, Words> {
     let mut words = BTreeMap::from([("", Words { subcommands: Vec::new(), flags: Vec::new() })]);
     for command in all() {
-        let flags = command.all_flags();
-        let flags =
-            flags.iter().filter(|_| command.run.is_some()).map(|flag| (flag.name, flag.usage)).collect();
+        let flags = if command.run.is_some() { command.all_flags() } else { Vec::new() };
         words.insert(command.name, Words { subcommands: Vec::new(), flags });
         let (parent, name) = command.name.rsplit_once(' ').unwrap_or(("", command.name));
         if let Some(parent) = words.get_mut(parent) {
@@ -73,7 +71,7 @@ fn words() -> BTreeMap<&'static str, Words> {
 fn branches() -> String {
     let branch = |(command, words): (&str, Words)| {
         let subcommands = words.subcommands.iter().map(|(name, _)| (*name).to_owned());
-        let flags = words.flags.iter().map(|(name, _)| format!("-{name}"));
+        let flags = words.flags.iter().map(|flag| format!("-{}", flag.name));
         let all: Vec<String> = subcommands.chain(flags).collect();
         format!("        '{command}') words='{}' ;;\n", all.join(" "))
     };
@@ -164,7 +162,7 @@ end
         for (name, synopsis) in &words.subcommands {
             script.push_str(&format!("{condition} -f -a {name} -d '{}'\n", quoted(synopsis)));
         }
-        for (name, usage) in &words.flags {
+        for Flag { name, usage, .. } in &words.flags {
             script.push_str(&format!("{condition} -o {name} -d '{}'\n", quoted(usage)));
         }
     }

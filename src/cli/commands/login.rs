@@ -10,8 +10,8 @@ use super::{
 };
 use crate::{
     cli::{
-        Command, FIELD, Flag, Format, Invocation, Kind, Outcome, RequestError, Secret, Session, data, output,
-        token_helper::TokenHelper, ui::wrap,
+        Command, Context, Error, FIELD, Format, Invocation, Outcome, RequestError, Secret, Session,
+        WithFlags, data, flags, output, token_helper::TokenHelper, ui::wrap,
     },
     client::Token,
     logical::json,
@@ -26,47 +26,35 @@ pub const COMMANDS: &[Command] = &[Command {
                 of ~/.vault. Without an argument, the command asks for the token. The argument - reads it \
                 from stdin. With -method, you log in with an auth method:\n\n    $ {program} login \
                 -method=userpass username=ana",
-    flags: &[
-        FIELD,
-        Flag::new("method", Kind::Text, "Auth method; \"token\" by default."),
-        Flag::new("path", Kind::Text, "Path of the auth method; by default its type."),
-        Flag::new("no-store", Kind::Bool, "Do not store the token."),
-        Flag::new("no-print", Kind::Bool, "Print nothing."),
-        Flag::new("token-only", Kind::Bool, "Print only the token and do not store it."),
-    ],
     takes_pairs: true,
-    run: Some(run),
+    run: Some(&WithFlags(run)),
     ..Command::DEFAULT
 }];
 
-/// What to do with the token after the login.
-struct TokenHandling {
-    store: bool,
-    print: bool,
-    token_only: bool,
+flags! {
+    struct LoginFlags {
+        field: Option<String> => FIELD,
+        method: String = "token" => "Auth method; \"token\" by default.",
+        path: Option<String> => "Path of the auth method; by default its type.",
+        no_store: bool => "Do not store the token.",
+        no_print: bool => "Print nothing.",
+        token_only: bool => "Print only the token and do not store it.",
+    }
 }
 
-fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
-    let flags = &invocation.flags;
-    let token_only = flags.bool("token-only");
-    let handling = TokenHandling {
-        store: !flags.bool("no-store") && !token_only,
-        print: !flags.bool("no-print"),
-        token_only,
-    };
-    if flags.bool("no-store") && !handling.print {
-        return Err(invocation.fail("-no-store and -no-print cannot be used together"));
+fn run(invocation: &mut Invocation<'_, '_>, flags: &LoginFlags) -> Outcome {
+    if flags.no_store && flags.no_print {
+        return Err(Error::new("-no-store and -no-print cannot be used together"));
     }
-    let method = trim_path(flags.text("method").unwrap_or("token")).to_owned();
-    let path =
-        flags.text("path").map(trim_path).filter(|path| !path.is_empty()).unwrap_or(&method).to_owned();
+    let method = trim_path(&flags.method).to_owned();
+    let path = flags.path.as_deref().map(trim_path).filter(|path| !path.is_empty()).unwrap_or(&method);
     if help(&method).is_none() && !method.is_empty() {
         let text = format!(
             "Unknown auth method: {method}. Use \"{} auth list\" to see the complete list of auth methods. \
              Additionally, some auth methods are only available via the HTTP API.",
             invocation.program.command()
         );
-        return Err(invocation.fail(&wrap(&text, 0)));
+        return Err(Error::new(wrap(&text, 0)));
     }
     let (mut session, mut secret) = match method.as_str() {
         "" | "token" => {
@@ -77,37 +65,37 @@ fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
             let secret = authenticate(invocation, &mut session, token)?;
             (session, secret)
         }
-        method => log_in(invocation, method, &path)?,
+        method => log_in(invocation, flags, method, path)?,
     };
     if secret.is_wrapped() {
-        if handling.token_only {
+        if flags.token_only {
             let (ui, format) = invocation.printer();
             let token = secret.field("wrapping_token");
-            return Ok(output::print_field(ui, format, "wrapping_token", token.as_ref()));
+            return output::print_field(ui, format, "wrapping_token", token.as_ref());
         }
-        if !handling.store {
-            return Ok(print_or_field(invocation, secret));
+        if flags.no_store {
+            return print_or_field(invocation, secret, flags.field.as_deref());
         }
-        secret = unwrap_token(invocation, &mut session, &secret)?;
+        secret = unwrap_token(invocation, flags, &mut session, &secret)?;
     }
     if secret.mfa_requirement().is_some() {
-        return Ok(print_or_field(invocation, secret));
+        return print_or_field(invocation, secret, flags.field.as_deref());
     }
-    if handling.store {
-        store(invocation, &session)?;
-    } else if !handling.token_only {
+    if !flags.no_store && !flags.token_only {
+        store(invocation, flags, &session)?;
+    } else if !flags.token_only {
         let text = "The token was not stored in token helper. Set the VAULT_TOKEN environment variable or pass the \
                     token below with each request to Vault.";
         invocation.ui.warn(&format!("{}\n", wrap(text, 0)));
     }
-    if !handling.print {
-        return Ok(0);
+    if flags.no_print {
+        return Ok(());
     }
-    if handling.token_only {
+    if flags.token_only {
         let (ui, format) = invocation.printer();
-        return Ok(output::print_field(ui, format, "token", secret.field("token").as_ref()));
+        return output::print_field(ui, format, "token", secret.field("token").as_ref());
     }
-    if invocation.format == Format::Table && !invocation.flags.has("field") {
+    if invocation.format == Format::Table && flags.field.is_none() {
         let text = format!(
             "Success! You are now authenticated. The token information displayed below is already stored in the \
              token helper. You do NOT need to run \"{} login\" again. Future Vault requests will automatically use \
@@ -116,7 +104,7 @@ fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
         );
         invocation.ui.output(&format!("{}\n", wrap(&text, 0)));
     }
-    Ok(print_or_field(invocation, secret))
+    print_or_field(invocation, secret, flags.field.as_deref())
 }
 
 /// Returns the help text of `login -method=<method>`. `None` if the method is not supported.
@@ -153,11 +141,16 @@ pub fn help(method: &str) -> Option<&'static str> {
 }
 
 /// Logs in with an auth method. Returns the session with the new token, and the response.
-fn log_in(invocation: &mut Invocation<'_, '_>, method: &str, path: &str) -> Result<(Session, Secret), i32> {
+fn log_in(
+    invocation: &mut Invocation<'_, '_>,
+    flags: &LoginFlags,
+    method: &str,
+    path: &str,
+) -> Outcome<(Session, Secret)> {
     let args = std::mem::take(&mut invocation.args);
     let pairs = data::parse_texts(&args, invocation.ui);
     args.into_iter().for_each(|arg| drop(Zeroizing::new(arg)));
-    let pairs = pairs.map_err(|why| invocation.fail(&format!("Error parsing configuration: {why}")))?;
+    let pairs = pairs.map_err(|why| format!("Error parsing configuration: {why}"))?;
     let given = |name: &str| pairs.iter().find(|(key, _)| key == name).map(|(_, value)| value.clone());
     let (path, mut body) = match method {
         "userpass" | "ldap" => {
@@ -169,8 +162,7 @@ fn log_in(invocation: &mut Invocation<'_, '_>, method: &str, path: &str) -> Resu
             let name = name.or_else(|| variable("LOGNAME")).or_else(|| variable("USER"));
             let password = given("password").or_else(|| variable("VAULT_LDAP_PASSWORD"));
             let Some(name) = name else {
-                invocation.ui.error("Error authenticating: 'username' must be specified");
-                return Err(2);
+                return Err(Error::new("Error authenticating: 'username' must be specified").with_code(2));
             };
             let password = match password {
                 Some(password) => password,
@@ -190,8 +182,7 @@ fn log_in(invocation: &mut Invocation<'_, '_>, method: &str, path: &str) -> Resu
             let file = given("token_path").unwrap_or_else(|| POD_TOKEN_FILE.to_owned().into());
             let jwt = given("jwt").map_or_else(|| std::fs::read_to_string(&*file).map(Zeroizing::new), Ok);
             let jwt = jwt.map_err(|error| {
-                invocation.ui.error(&format!("Error authenticating: cannot read {}: {error}", *file));
-                2
+                Error::new(format!("Error authenticating: cannot read {}: {error}", *file)).with_code(2)
             })?;
             let role = given("role").unwrap_or_default();
             (format!("auth/{path}/login"), json!({ "role": role.as_str(), "jwt": jwt.trim() }))
@@ -199,7 +190,7 @@ fn log_in(invocation: &mut Invocation<'_, '_>, method: &str, path: &str) -> Resu
         "oidc" => {
             let mut session = invocation.session()?;
             let response = login_oidc::log_in(&session, path, &pairs, invocation.ui);
-            let secret = use_token(invocation, &mut session, response)?;
+            let secret = use_token(invocation, flags, &mut session, response)?;
             return Ok((session, secret));
         }
         "approle" => {
@@ -216,35 +207,36 @@ fn log_in(invocation: &mut Invocation<'_, '_>, method: &str, path: &str) -> Resu
             drop(Zeroizing::new(text));
         }
     }
-    let secret = use_token(invocation, &mut session, response)?;
+    let secret = use_token(invocation, flags, &mut session, response)?;
     Ok((session, secret))
 }
 
 /// Exchanges the wrapping token of a login for the token.
 fn unwrap_token(
     invocation: &mut Invocation<'_, '_>,
+    flags: &LoginFlags,
     session: &mut Session,
     wrapped: &Secret,
-) -> Result<Secret, i32> {
+) -> Outcome<Secret> {
     session.disable_wrapping();
     let token = wrapped.field("wrapping_token").unwrap_or_default();
     session.replace_token(Token::new(token.as_str().unwrap_or_default()));
     let response = session.send("PUT", "sys/wrapping/unwrap", None);
-    use_token(invocation, session, response)
+    use_token(invocation, flags, session, response)
 }
 
 /// Uses the token in the response of a login for later requests.
 fn use_token(
     invocation: &mut Invocation<'_, '_>,
+    flags: &LoginFlags,
     session: &mut Session,
     response: Result<Option<Secret>, RequestError>,
-) -> Result<Secret, i32> {
-    let response = response.map_err(|error| invocation.report_api_error("Error authenticating", &error))?;
+) -> Outcome<Secret> {
+    let response = response.context("Error authenticating")?;
     let Some(secret) = response else {
-        invocation.ui.error("Error authenticating: the response contains no token");
-        return Err(2);
+        return Err(Error::new("Error authenticating: the response contains no token").with_code(2));
     };
-    let secret = complete_mfa(invocation, session, secret)?;
+    let secret = complete_mfa(invocation, session, secret, flags.field.is_some())?;
     let token = secret.auth().and_then(|auth| auth.get("client_token")).and_then(Value::as_str);
     if let Some(token) = token {
         session.replace_token(Token::new(token));
@@ -259,11 +251,12 @@ pub fn complete_mfa(
     invocation: &mut Invocation<'_, '_>,
     session: &Session,
     secret: Secret,
-) -> Result<Secret, i32> {
+    prints_field: bool,
+) -> Outcome<Secret> {
     let Some(requirement) = secret.mfa_requirement() else { return Ok(secret) };
-    if !invocation.ui.is_interactive() || invocation.flags.bool("non-interactive") {
+    if !invocation.ui.is_interactive() || invocation.http.non_interactive {
         // The server's warning says the same. It is printed with the response, but not with a field.
-        if !secret.has_warnings() || invocation.flags.text("field").is_some() {
+        if !secret.has_warnings() || prints_field {
             let text = "A login request was issued that is subject to MFA validation. Please make sure to \
                         validate the login by sending another request to sys/mfa/validate endpoint.";
             invocation.ui.warn(&format!("{}\n", wrap(text, 0)));
@@ -287,9 +280,8 @@ pub fn complete_mfa(
         }
     }
     let body = json!({ "mfa_request_id": request_id, "mfa_payload": codes });
-    let response = session.send("PUT", "sys/mfa/validate", Some(&body));
-    let response = response.map_err(|error| invocation.report_api_error("Error validating MFA", &error))?;
-    response.ok_or_else(|| invocation.fail("Error validating MFA: the response contains no token"))
+    let response = session.send("PUT", "sys/mfa/validate", Some(&body)).context("Error validating MFA")?;
+    response.ok_or_else(|| Error::new("Error validating MFA: the response contains no token"))
 }
 
 /// Asks for the code of one MFA method. A user who can enrol gets a new secret first.
@@ -298,20 +290,19 @@ fn ask_for_code(
     session: &Session,
     request_id: &Value,
     method: &Value,
-) -> Result<Zeroizing<String>, i32> {
+) -> Outcome<Zeroizing<String>> {
     if method["self_enrollment_enabled"] == true {
         let body = json!({ "mfa_request_id": request_id, "mfa_method_id": method["id"] });
-        let response = session.send("PUT", "identity/mfa/method/totp/self-enroll", Some(&body));
-        let response =
-            response.map_err(|error| invocation.report_api_error("Error enrolling in MFA", &error))?;
+        let response = session
+            .send("PUT", "identity/mfa/method/totp/self-enroll", Some(&body))
+            .context("Error enrolling in MFA")?;
         let url = output::format_go(&response.and_then(|secret| secret.field("url")).unwrap_or_default());
         invocation
             .ui
             .warn(&format!("Add this account to your authenticator app, and enter its code:\n\n    {url}\n"));
     }
     invocation.ui.ask_hidden(&code_question(method), false).map_err(|error| {
-        invocation.ui.error(&format!("Error reading the code: {error}. Use -mfa=METHOD:CODE instead."));
-        2
+        Error::new(format!("Error reading the code: {error}. Use -mfa=METHOD:CODE instead.")).with_code(2)
     })
 }
 
@@ -322,7 +313,7 @@ fn code_question(method: &Value) -> String {
 }
 
 /// Returns the token argument: `token=...`, the token alone, or `-` to read it from stdin.
-fn token_argument(invocation: &mut Invocation<'_, '_>) -> Result<Option<Zeroizing<String>>, i32> {
+fn token_argument(invocation: &mut Invocation<'_, '_>) -> Outcome<Option<Zeroizing<String>>> {
     let mut args = std::mem::take(&mut invocation.args);
     if let [only] = args.as_mut_slice() {
         if only == "-" {
@@ -334,7 +325,7 @@ fn token_argument(invocation: &mut Invocation<'_, '_>) -> Result<Option<Zeroizin
     let pairs = data::parse_texts(&args, invocation.ui);
     // The arguments of the process itself cannot be zeroized, but this copy can.
     args.into_iter().for_each(|arg| drop(Zeroizing::new(arg)));
-    let pairs = pairs.map_err(|why| invocation.fail(&format!("Error parsing configuration: {why}")))?;
+    let pairs = pairs.map_err(|why| format!("Error parsing configuration: {why}"))?;
     Ok(pairs.into_iter().find(|(key, _)| key == "token").map(|(_, token)| token))
 }
 
@@ -342,7 +333,7 @@ fn authenticate(
     invocation: &mut Invocation<'_, '_>,
     session: &mut Session,
     token: Option<Zeroizing<String>>,
-) -> Result<Secret, i32> {
+) -> Outcome<Secret> {
     let token = match token {
         Some(token) => token,
         None => ask_for(invocation, "Token")?,
@@ -351,25 +342,20 @@ fn authenticate(
     if token.is_empty() {
         let text =
             "Error authenticating: a token must be passed to auth, please view the help for more information";
-        invocation.ui.error(text);
-        return Err(2);
+        return Err(Error::new(text).with_code(2));
     }
     session.replace_token(Token::new(token));
-    let response = session.read("auth/token/lookup-self", &[]);
-    let response = response.map_err(|error| {
-        invocation.report_api_error("Error authenticating: error looking up token", &error)
-    })?;
+    let response = session
+        .read("auth/token/lookup-self", &[])
+        .context("Error authenticating: error looking up token")?;
     match response.and_then(|secret| secret.data) {
         Some(data) => Ok(Secret::from_auth(auth_from_lookup(data))),
-        None => {
-            invocation.ui.error("Error authenticating: empty response from lookup-self");
-            Err(2)
-        }
+        None => Err(Error::new("Error authenticating: empty response from lookup-self").with_code(2)),
     }
 }
 
-fn ask_for(invocation: &mut Invocation<'_, '_>, what: &str) -> Result<Zeroizing<String>, i32> {
-    let response = if invocation.flags.bool("non-interactive") {
+fn ask_for(invocation: &mut Invocation<'_, '_>, what: &str) -> Outcome<Zeroizing<String>> {
+    let response = if invocation.http.non_interactive {
         Err(std::io::Error::other("refusing to ask with -non-interactive set"))
     } else {
         invocation.ui.ask_hidden(&format!("{what} (will be hidden): "), false)
@@ -380,8 +366,7 @@ fn ask_for(invocation: &mut Invocation<'_, '_>, what: &str) -> Result<Zeroizing<
                     shown below, but usually this is because you attempted to pipe a value into the command or you \
                     are executing outside of a terminal (tty). If you want to pipe the value, pass \"-\" as the \
                     argument to read from stdin. The raw error was:");
-        invocation.ui.error(&format!("{} {error}", wrap(&text, 0)));
-        2
+        Error::new(format!("{} {error}", wrap(&text, 0))).with_code(2)
     })
 }
 
@@ -401,7 +386,7 @@ fn auth_from_lookup(data: Map<String, Value>) -> Map<String, Value> {
     ])
 }
 
-fn store(invocation: &mut Invocation<'_, '_>, session: &Session) -> Result<(), i32> {
+fn store(invocation: &mut Invocation<'_, '_>, flags: &LoginFlags, session: &Session) -> Outcome {
     let stored = match (TokenHelper::from_environment(invocation.environment), session.token()) {
         (Err(why), _) => Err(why),
         (Ok(Some(helper)), Some(token)) => helper.store(token),
@@ -411,11 +396,10 @@ fn store(invocation: &mut Invocation<'_, '_>, session: &Session) -> Result<(), i
         let text = format!(
             "Error storing token: {why}\nAuthentication was successful, but the token was not persisted."
         );
-        invocation.ui.error(&text);
-        return Err(2);
+        return Err(Error::new(text).with_code(2));
     }
     let overriding = invocation.environment.non_empty("TOKEN").is_some();
-    if overriding && invocation.format == Format::Table && !invocation.flags.has("field") {
+    if overriding && invocation.format == Format::Table && flags.field.is_none() {
         let name = invocation.environment.variable_name("TOKEN");
         let text = format!(
             "WARNING! The {name} environment variable is set! The value of this variable will take precedence; if \

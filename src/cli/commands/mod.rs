@@ -89,7 +89,7 @@ mod tests {
         for command in all() {
             let mut names = HashSet::new();
             for flag in command.all_flags() {
-                assert!(names.insert(flag.name), "{} of {}", flag.name, command.name);
+                assert!(names.insert(flag.name.clone()), "{} of {}", flag.name, command.name);
             }
         }
     }

@@ -2,11 +2,14 @@
 
 use std::sync::Arc;
 
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use super::logical::trim_path;
 use crate::{
-    cli::{Command, Document, Flag, Format, Invocation, Kind, Outcome, data, output},
+    cli::{
+        Command, Context, Document, Error, Format, GoDuration, Invocation, NoFlags, Outcome, WithFlags, data,
+        exit, flags, output,
+    },
     core::{
         pipeline::{
             canonical,
@@ -28,14 +31,14 @@ pub const COMMANDS: &[Command] = &[
     Command {
         name: "policy list",
         synopsis: "Lists the names of all policies",
-        run: Some(list),
+        run: Some(&NoFlags(list)),
         ..Command::DEFAULT
     },
     Command {
         name: "policy read",
         synopsis: "Shows the text of a policy",
         arguments: "[options] NAME",
-        run: Some(read),
+        run: Some(&NoFlags(read)),
         ..Command::DEFAULT
     },
     Command {
@@ -44,7 +47,7 @@ pub const COMMANDS: &[Command] = &[
         arguments: "[options] NAME FILE",
         about: "Writes a policy from a file, or from stdin if FILE is -.\n\n    \
                 $ {program} policy write app app.hcl",
-        run: Some(write),
+        run: Some(&NoFlags(write)),
         ..Command::DEFAULT
     },
     Command {
@@ -52,7 +55,7 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "Deletes a policy",
         arguments: "[options] NAME",
         about: "Deletes a policy. Tokens with this policy immediately lose its permissions.",
-        run: Some(delete),
+        run: Some(&NoFlags(delete)),
         ..Command::DEFAULT
     },
     Command {
@@ -61,7 +64,7 @@ pub const COMMANDS: &[Command] = &[
         arguments: "[options] FILE",
         about: "Checks a policy file and formats it in place.",
         calls_api: false,
-        run: Some(fmt),
+        run: Some(&NoFlags(fmt)),
         ..Command::DEFAULT
     },
     Command {
@@ -71,58 +74,47 @@ pub const COMMANDS: &[Command] = &[
         about: "Checks whether the policies in the files together allow a request, and shows the rule that \
                 decides. It works offline. The exit code is 0 if the request is allowed, otherwise \
                 2.\n\n    $ {program} policy test app.hcl -path=secret/data/app -capability=read",
-        flags: TEST_FLAGS,
         calls_api: false,
         has_format_flag: true,
         takes_files: true,
-        run: Some(test),
+        run: Some(&WithFlags(test)),
         ..Command::DEFAULT
     },
-];
-
-const TEST_FLAGS: &[Flag] = &[
-    Flag::new("path", Kind::Text, "Path of the request. For list, it ends with a slash."),
-    Flag::new("capability", Kind::Text, "Capability: read, list, create, update, patch, delete or sudo."),
-    Flag::new("param", Kind::Map, "Parameter of the request, key=value; can be given more than once."),
-    Flag::new("wrap", Kind::Duration, "TTL for response wrapping."),
 ];
 
 fn list(invocation: &mut Invocation<'_, '_>) -> Outcome {
     invocation.expect_args(0)?;
     let session = invocation.session()?;
-    let response = session.list("sys/policies/acl");
-    let response = response.map_err(|error| invocation.report_api_error("Error listing policies", &error))?;
+    let response = session.list("sys/policies/acl").context("Error listing policies")?;
     let names = response.as_ref().and_then(|secret| secret.keys()).cloned().unwrap_or_default();
     let (ui, format) = invocation.printer();
     if format != Format::Table {
-        return Ok(output::print(ui, format, Value::Array(names).into()));
+        return output::print(ui, format, Value::Array(names).into());
     }
     for name in &names {
         ui.output(name.as_str().unwrap_or_default());
     }
-    Ok(0)
+    Ok(())
 }
 
 fn read(invocation: &mut Invocation<'_, '_>) -> Outcome {
     invocation.expect_args(1)?;
     let name = trim_path(&invocation.args[0]).to_lowercase();
     let session = invocation.session()?;
-    let response = session.read(&format!("sys/policies/acl/{name}"), &[]);
-    let response = response.map_err(|error| {
-        invocation.report_api_error(&format!("Error reading policy named {name}"), &error)
-    })?;
+    let response = session
+        .read(&format!("sys/policies/acl/{name}"), &[])
+        .context(&format!("Error reading policy named {name}"))?;
     let text = response.and_then(|secret| secret.data).and_then(|mut data| data.remove("policy"));
     let text = text.as_ref().and_then(Value::as_str).unwrap_or_default();
     if text.is_empty() {
-        invocation.ui.error(&format!("No policy named: {name}"));
-        return Err(2);
+        return Err(Error::new(format!("No policy named: {name}")).with_code(2));
     }
     let (ui, format) = invocation.printer();
     if format != Format::Table {
-        return Ok(output::print(ui, format, Document::object([("policy", Value::from(text))])));
+        return output::print(ui, format, Document::object([("policy", Value::from(text))]));
     }
     ui.output(text.trim());
-    Ok(0)
+    Ok(())
 }
 
 fn write(invocation: &mut Invocation<'_, '_>) -> Outcome {
@@ -139,31 +131,30 @@ fn write(invocation: &mut Invocation<'_, '_>) -> Outcome {
     let text = match text {
         Ok(text) => text,
         Err(why) => {
-            invocation.ui.error(&format!("Error opening policy file: {why}"));
-            return Err(2);
+            return Err(Error::new(format!("Error opening policy file: {why}")).with_code(2));
         }
     };
     if name != sent {
         invocation.ui.warn(&format!("Policy name was converted from \"{sent}\" to \"{name}\""));
     }
     let session = invocation.session()?;
-    let response = session.send("PUT", &format!("sys/policies/acl/{name}"), Some(&json!({ "policy": text })));
-    let response = response.map_err(|error| invocation.report_api_error("Error uploading policy", &error))?;
+    let response = session
+        .send("PUT", &format!("sys/policies/acl/{name}"), Some(&json!({ "policy": text })))
+        .context("Error uploading policy")?;
     if let Some(secret) = response {
         secret.print_warnings(invocation.ui);
     }
     invocation.ui.output(&format!("Success! Uploaded policy: {name}"));
-    Ok(0)
+    Ok(())
 }
 
 fn delete(invocation: &mut Invocation<'_, '_>) -> Outcome {
     invocation.expect_args(1)?;
     let name = trim_path(&invocation.args[0]).to_lowercase();
     let session = invocation.session()?;
-    let response = session.delete(&format!("sys/policies/acl/{name}"), &[]);
-    response.map_err(|error| invocation.report_api_error(&format!("Error deleting {name}"), &error))?;
+    session.delete(&format!("sys/policies/acl/{name}"), &[]).context(&format!("Error deleting {name}"))?;
     invocation.ui.output(&format!("Success! Deleted policy: {name}"));
-    Ok(0)
+    Ok(())
 }
 
 /// Reads and parses a policy file. Returns the policy and its text.
@@ -177,18 +168,18 @@ fn read_policy(path: &str) -> Result<(Policy, String), String> {
 fn fmt(invocation: &mut Invocation<'_, '_>) -> Outcome {
     invocation.expect_args(1)?;
     let path = invocation.args[0].clone();
-    let (_, text) = read_policy(&path).map_err(|why| invocation.fail(&why))?;
+    let (_, text) = read_policy(&path)?;
     let formatted = format_policy(&text);
     // The formatted text must have the same meaning.
     let same = Policy::parse(&path, &formatted).map(|policy| without_lines(policy.rules));
     if same.ok() != Policy::parse(&path, &text).map(|policy| without_lines(policy.rules)).ok() {
-        return Err(invocation.fail("cannot format this file; it was not changed"));
+        return Err(Error::new("cannot format this file; it was not changed"));
     }
     if let Err(error) = std::fs::write(&path, formatted) {
-        return Err(invocation.fail(&format!("Error writing policy file: {error}")));
+        return Err(Error::new(format!("Error writing policy file: {error}")));
     }
     invocation.ui.output(&format!("Success! Formatted policy: {path}"));
-    Ok(0)
+    Ok(())
 }
 
 fn without_lines(mut rules: Vec<crate::policy::Rule>) -> Vec<crate::policy::Rule> {
@@ -325,35 +316,42 @@ fn scan(line: &str) -> (String, usize, usize, usize) {
     (out, opens, closes, leading)
 }
 
-fn test(invocation: &mut Invocation<'_, '_>) -> Outcome {
+flags! {
+    struct TestFlags {
+        path: String => "Path of the request. For list, it ends with a slash.",
+        capability: String => "Capability: read, list, create, update, patch, delete or sudo.",
+        param: Vec<(String, String)> => "Parameter of the request, key=value; can be given more than once.",
+        wrap: Option<GoDuration> => "TTL for response wrapping.",
+    }
+}
+
+fn test(invocation: &mut Invocation<'_, '_>, flags: &TestFlags) -> Outcome {
     let files = std::mem::take(&mut invocation.args);
     if files.is_empty() {
-        return Err(invocation.fail("Not enough arguments (expected at least 1, got 0)"));
+        return Err(Error::new("Not enough arguments (expected at least 1, got 0)"));
     }
-    let flags = &invocation.flags;
-    let path = flags.text("path").unwrap_or_default().trim_start_matches('/').to_owned();
-    let wanted = flags.text("capability").unwrap_or_default().to_owned();
-    let params: Map<String, Value> =
-        flags.pairs("param").into_iter().map(|(key, value)| (key.to_owned(), value.into())).collect();
-    let wrap_ttl_s = flags.duration("wrap").map(|wrap| wrap.as_secs());
+    let path = flags.path.trim_start_matches('/').to_owned();
+    let wanted = flags.capability.clone();
+    let params = data::object(&flags.param);
+    let wrap_ttl_s = flags.wrap.and_then(GoDuration::unsigned).map(|wrap| wrap.as_secs());
     if path.is_empty() || wanted.is_empty() {
-        return Err(invocation.fail("Both -path and -capability are required"));
+        return Err(Error::new("Both -path and -capability are required"));
     }
     let Some(capability) = Capability::parse(&wanted).filter(|one| *one != Capability::Deny) else {
-        return Err(invocation.fail(&format!(
+        return Err(Error::new(format!(
             "Unknown capability: {wanted}. Use read, list, create, update, patch, delete or sudo"
         )));
     };
     let mut policies = Vec::new();
     for file in files {
-        let (policy, _) = read_policy(&file).map_err(|why| invocation.fail(&format!("{file}: {why}")))?;
+        let (policy, _) = read_policy(&file).map_err(|why| format!("{file}: {why}"))?;
         policies.push(Arc::new(policy));
     }
     let acl = Acl::new(&policies, |_| None);
     // Without a server, assume that auth methods and transit have their default paths.
-    let mounts = registry::mounts_at_default_paths().map_err(|error| invocation.fail(&error.to_string()))?;
+    let mounts = registry::mounts_at_default_paths().map_err(|error| error.to_string())?;
     let asked = canonical::request_path(&path, capability.operation(), &mounts);
-    let asked = asked.map_err(|error| invocation.fail(&error.to_string()))?;
+    let asked = asked.map_err(|error| error.to_string())?;
     let PolicyCheck { allowed, reason: why, decision } =
         rights::explain(&acl, capability, &asked, &mounts, &params, wrap_ttl_s);
     let templated =
@@ -382,9 +380,10 @@ fn test(invocation: &mut Invocation<'_, '_>) -> Outcome {
             "rule": decision.pattern,
             "sources": sources,
         });
-        output::print(ui, format, shown.into());
+        let printed = output::print(ui, format, shown.into());
+        invocation.report(printed);
     }
-    Ok(if allowed { 0 } else { 2 })
+    exit(if allowed { 0 } else { 2 })
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! `print token`.
 
-use crate::cli::{Command, Invocation, Outcome, session};
+use crate::cli::{Command, Error, Invocation, NoFlags, Outcome, session};
 
 /// Definitions of `print` and its subcommands.
 pub const COMMANDS: &[Command] = &[
@@ -15,7 +15,7 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "Prints the token in use",
         about: "Prints the token that other commands use: from VAULT_TOKEN, or the one that \"login\" \
                 stored. The line is empty without a token.",
-        run: Some(token),
+        run: Some(&NoFlags(token)),
         ..Command::DEFAULT
     },
 ];
@@ -25,8 +25,8 @@ fn token(invocation: &mut Invocation<'_, '_>) -> Outcome {
     match session::effective_token(invocation.environment) {
         Ok(token) => {
             invocation.ui.output(token.as_ref().map_or("", |token| token.expose()));
-            Ok(0)
+            Ok(())
         }
-        Err(why) => Err(invocation.fail(&why)),
+        Err(why) => Err(Error::new(why)),
     }
 }

@@ -3,7 +3,10 @@
 use std::path::PathBuf;
 
 use crate::{
-    cli::{Command, Flag, Invocation, Kind, Outcome, environment::Environment, token_helper::TokenHelper},
+    cli::{
+        Command, Error, Invocation, Outcome, WithFlags, environment::Environment, exit, flags,
+        token_helper::TokenHelper,
+    },
     client::Token,
     server::ServerArgs,
 };
@@ -15,81 +18,81 @@ pub const COMMANDS: &[Command] = &[Command {
     about: "Starts a server with configuration files in HCL or JSON, as in Vault:\n\n    $ {program} \
                 server -config=/etc/keystead/config.hcl\n\nFor development, start a temporary cluster of \
                 three nodes that is initialized and unsealed:\n\n    $ {program} server -dev -dev-nodes=3",
-    flags: &[
-        Flag::new(
-            "config",
-            Kind::List,
-            "Configuration file, or directory of .hcl and .json files; can be given more than once.",
-        ),
-        Flag::new("log-level", Kind::Text, "Log level: trace, debug, info, warn or error (VAULT_LOG_LEVEL)."),
-        Flag::new("log-format", Kind::Text, "Log format: standard or json (VAULT_LOG_FORMAT)."),
-        Flag::new(
-            "dev",
-            Kind::Bool,
-            "Start a development server with temporary data, initialized and unsealed.",
-        ),
-        Flag::new("dev-nodes", Kind::Int, "Number of nodes of the development cluster; 1 by default."),
-        Flag::new("dev-log-engine", Kind::Text, "Engine of the Raft log: sled or segments; sled by default."),
-        Flag::new("dev-tls", Kind::Bool, "Use TLS with generated certificates."),
-        Flag::new("dev-root-token-id", Kind::Text, "Initial root token (VAULT_DEV_ROOT_TOKEN_ID)."),
-        Flag::new(
-            "dev-listen-address",
-            Kind::Text,
-            "Address to listen on (VAULT_DEV_LISTEN_ADDRESS); 127.0.0.1:8200 by default.",
-        ),
-        Flag::new("dev-kes", Kind::Bool, "Also serve the KES API, and print the variables that MinIO needs."),
-        Flag::new("dev-kes-listen-address", Kind::Text, "Address of the KES API; 127.0.0.1:7373 by default."),
-        Flag::new("dev-no-store-token", Kind::Bool, "Do not store the root token in ~/.vault-token."),
-    ],
     calls_api: false,
-    run: Some(run),
+    run: Some(&WithFlags(run)),
     ..Command::DEFAULT
 }];
 
 /// Maximum number of nodes of a development cluster.
 const MAX_DEV_NODES: i64 = 99;
 
-fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
-    let args = parse(invocation)?;
-    Ok(crate::server::run(args))
+flags! {
+    /// Flags that name the data directory of a server.
+    pub struct StorageFlags {
+        config: Vec<PathBuf> =>
+            "Configuration file of the server, or directory of .hcl and .json files; can be given more than \
+             once.",
+        data_dir: Option<PathBuf> => "Data directory of the server, if there is no configuration file.",
+    }
 }
 
-fn parse(invocation: &mut Invocation<'_, '_>) -> Result<ServerArgs, i32> {
+flags! {
+    struct ServerFlags {
+        config: Vec<PathBuf> =>
+            "Configuration file, or directory of .hcl and .json files; can be given more than once.",
+        log_level: Option<String> => "Log level: trace, debug, info, warn or error (VAULT_LOG_LEVEL).",
+        log_format: Option<String> => "Log format: standard or json (VAULT_LOG_FORMAT).",
+        dev: bool => "Start a development server with temporary data, initialized and unsealed.",
+        dev_nodes: i64 = 1 => "Number of nodes of the development cluster; 1 by default.",
+        dev_log_engine: Option<String> => "Engine of the Raft log: sled or segments; sled by default.",
+        dev_tls: bool => "Use TLS with generated certificates.",
+        dev_root_token_id: Option<String> => "Initial root token (VAULT_DEV_ROOT_TOKEN_ID).",
+        dev_listen_address: Option<String> =>
+            "Address to listen on (VAULT_DEV_LISTEN_ADDRESS); 127.0.0.1:8200 by default.",
+        dev_kes: bool => "Also serve the KES API, and print the variables that MinIO needs.",
+        dev_kes_listen_address: Option<String> => "Address of the KES API; 127.0.0.1:7373 by default.",
+        dev_no_store_token: bool => "Do not store the root token in ~/.vault-token.",
+    }
+}
+
+fn run(invocation: &mut Invocation<'_, '_>, flags: &ServerFlags) -> Outcome {
+    let args = parse(invocation, flags)?;
+    exit(crate::server::run(args))
+}
+
+fn parse(invocation: &mut Invocation<'_, '_>, flags: &ServerFlags) -> Outcome<ServerArgs> {
     invocation.expect_args(0)?;
-    let (flags, environment) = (&invocation.flags, invocation.environment);
-    let text = |flag: &str, variable: &str| {
-        let text = flags.text(flag).or_else(|| environment.setting(variable));
+    let text = |flag: &Option<String>, variable: &str| {
+        let text = flag.as_deref().or_else(|| invocation.environment.setting(variable));
         text.filter(|text| !text.is_empty()).map(str::to_owned)
     };
-    let dev_nodes = flags.int("dev-nodes").unwrap_or(1);
-    let dev_log_engine = match flags.text("dev-log-engine").map(str::parse).transpose() {
+    let dev_nodes = flags.dev_nodes;
+    let dev_log_engine = match flags.dev_log_engine.as_deref().map(str::parse).transpose() {
         Ok(engine) => engine.unwrap_or_default(),
-        Err(error) => return Err(invocation.fail(&format!("-dev-log-engine: {error}"))),
+        Err(error) => return Err(Error::new(format!("-dev-log-engine: {error}"))),
     };
     let args = ServerArgs {
-        config: flags.list("config").into_iter().map(PathBuf::from).collect(),
+        config: flags.config.clone(),
         // As in Vault, a flag such as `-dev-tls` implies `-dev`.
-        dev: flags.bool("dev") || flags.bool("dev-tls") || flags.bool("dev-kes"),
+        dev: flags.dev || flags.dev_tls || flags.dev_kes,
         dev_nodes: u32::try_from(dev_nodes).unwrap_or(0),
         dev_log_engine,
-        dev_tls: flags.bool("dev-tls"),
-        dev_root_token_id: text("dev-root-token-id", "DEV_ROOT_TOKEN_ID"),
-        dev_listen_address: text("dev-listen-address", "DEV_LISTEN_ADDRESS"),
-        dev_kes: flags.bool("dev-kes"),
-        dev_kes_listen_address: flags.text("dev-kes-listen-address").map(str::to_owned),
-        dev_no_store_token: flags.bool("dev-no-store-token"),
+        dev_tls: flags.dev_tls,
+        dev_root_token_id: text(&flags.dev_root_token_id, "DEV_ROOT_TOKEN_ID"),
+        dev_listen_address: text(&flags.dev_listen_address, "DEV_LISTEN_ADDRESS"),
+        dev_kes: flags.dev_kes,
+        dev_kes_listen_address: flags.dev_kes_listen_address.clone(),
+        dev_no_store_token: flags.dev_no_store_token,
         store_token,
-        log_level: text("log-level", "LOG_LEVEL"),
-        log_format: text("log-format", "LOG_FORMAT"),
+        log_level: text(&flags.log_level, "LOG_LEVEL"),
+        log_format: text(&flags.log_format, "LOG_FORMAT"),
     };
     if !(1..=MAX_DEV_NODES).contains(&dev_nodes) {
-        return Err(
-            invocation.fail(&format!("-dev-nodes must be between 1 and {MAX_DEV_NODES}, not {dev_nodes}"))
-        );
+        return Err(Error::new(format!("-dev-nodes must be between 1 and {MAX_DEV_NODES}, not {dev_nodes}")));
     }
     if !args.dev && args.config.is_empty() {
         let program = invocation.program.command();
-        return Err(invocation.fail(&format!(
+        return Err(Error::new(format!(
             "Must specify at least one config path using -config, or try `{program} server -dev`"
         )));
     }
@@ -104,16 +107,24 @@ fn store_token(token: &Token) -> Result<(), String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::{Program, Ui, invocation};
+    use crate::cli::{self, Format, Program, RequestMode, Ui};
 
     fn parsed(environment: &Environment, args: &[&str]) -> Result<ServerArgs, String> {
-        let args = args.iter().map(|arg| arg.to_string()).collect();
         let mut err = Vec::new();
         let outcome = {
-            let mut ui = Ui::new(std::io::empty(), std::io::sink(), &mut err);
-            invocation(&COMMANDS[0], Program::Keystead, args, environment, &mut ui)
-                .map_err(|()| 1)
-                .and_then(|mut invocation| parse(&mut invocation))
+            let mut invocation = Invocation {
+                ui: &mut Ui::new(std::io::empty(), std::io::sink(), &mut err),
+                environment,
+                program: Program::Keystead,
+                http: Default::default(),
+                args: args.iter().map(|arg| arg.to_string()).collect(),
+                format: Format::Table,
+                request_mode: RequestMode::Send,
+            };
+            let mut flags = ServerFlags::default();
+            cli::parse(&COMMANDS[0], &mut invocation, Some(&mut flags))
+                .and_then(|()| parse(&mut invocation, &flags))
+                .map_err(|error| invocation.report(Err(error)))
         };
         outcome.map_err(|code| {
             assert_eq!(code, 1);

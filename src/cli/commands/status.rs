@@ -2,7 +2,9 @@
 
 use serde_json::{Map, Value};
 
-use crate::cli::{Command, Document, Format, Invocation, Outcome, RequestError, Session, output};
+use crate::cli::{
+    Command, Document, Error, Format, Invocation, NoFlags, Outcome, RequestError, Session, exit, output,
+};
 
 /// Definition of the `status` command.
 pub const COMMANDS: &[Command] = &[Command {
@@ -11,7 +13,7 @@ pub const COMMANDS: &[Command] = &[Command {
     about: "Prints the state of the node at the address: whether it is initialized and unsealed, and its \
                 role in the cluster. The exit code is 0 if it is unsealed, 2 if it is sealed, and 1 if it \
                 does not answer.",
-    run: Some(run),
+    run: Some(&NoFlags(run)),
     ..Command::DEFAULT
 }];
 
@@ -25,13 +27,10 @@ fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
     match printed {
         Ok(status) => {
             let code = if status.is_sealed() { 2 } else { 0 };
-            match status.print(invocation) {
-                0 => Ok(code),
-                failed => Err(failed),
-            }
+            status.print(invocation).and(exit(code))
         }
         // For this command, 2 means "sealed", so the exit code for other errors is 1.
-        Err((doing, error)) => Err(invocation.report_api_error(doing, &error).min(1)),
+        Err((doing, error)) => Err(Error::api(doing, &error).with_code(1)),
     }
 }
 
@@ -84,14 +83,14 @@ impl SealAndLeaderStatus {
         self.seal.get("sealed").and_then(Value::as_bool).unwrap_or(true)
     }
 
-    /// Prints the status. Returns 0, or another exit code if it cannot be printed.
-    pub fn print(self, invocation: &mut Invocation<'_, '_>) -> i32 {
+    /// Prints the status.
+    pub fn print(self, invocation: &mut Invocation<'_, '_>) -> Outcome {
         let (ui, format) = invocation.printer();
         // Warnings go to stderr, because Vault's output has no field for them.
         ui.server_warnings(&self.warnings());
         if format == Format::Table {
             ui.output(&output::table(&["Key", "Value"], &self.rows()));
-            return 0;
+            return Ok(());
         }
         output::print(ui, format, self.document())
     }

@@ -1,11 +1,14 @@
 //! `token`: creates, shows, renews and revokes tokens.
 
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use super::logical::{print_or_field, trim_path};
-use crate::cli::{Command, FIELD, Flag, Format, Invocation, Kind, Outcome, duration::GoDuration, output};
+use crate::cli::{
+    Command, Context, Error, FIELD, Format, GoDuration, Invocation, Outcome, WithFlags, data, flags, output,
+};
 
-const ACCESSOR: Flag = Flag::new("accessor", Kind::Bool, "The argument is an accessor instead of a token.");
+/// Help text of `-accessor`.
+const ACCESSOR: &str = "The argument is an accessor instead of a token.";
 
 /// Definitions of `token` and its subcommands.
 pub const COMMANDS: &[Command] = &[
@@ -15,36 +18,7 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "Creates a token",
         about: "Creates a token. By default it is a child of the current token:\n\n    \
                 $ {program} token create -policy=app -ttl=1h",
-        flags: &[
-            FIELD,
-            Flag::new("id", Kind::Text, "Value of the token; requires sudo."),
-            Flag::new("display-name", Kind::Text, "Display name, which appears in audit logs."),
-            Flag::new("ttl", Kind::Duration, "Initial TTL."),
-            Flag::new("explicit-max-ttl", Kind::Duration, "Maximum TTL, including all renewals."),
-            Flag::new(
-                "period",
-                Kind::Duration,
-                "TTL after each renewal. A periodic token can be renewed without limit.",
-            ),
-            Flag::new("renewable", Kind::Bool, "Allow renewal; true by default."),
-            Flag::new(
-                "orphan",
-                Kind::Bool,
-                "Create a token without a parent. It stays valid if the current token is revoked.",
-            ),
-            Flag::new("no-default-policy", Kind::Bool, "Do not add the default policy."),
-            Flag::new("use-limit", Kind::Int, "Number of requests for which the token can be used."),
-            Flag::new("type", Kind::Text, "Type of the token: service or batch."),
-            Flag::new(
-                "metadata",
-                Kind::Map,
-                "Metadata of the token, key=value; can be given more than once.",
-            ),
-            Flag::new("policy", Kind::List, "Name of a policy; can be given more than once."),
-            Flag::new("role", Kind::Text, "Token role to use (auth/token/roles)."),
-            Flag::new("entity-alias", Kind::Text, "Entity alias of the token."),
-        ],
-        run: Some(create),
+        run: Some(&WithFlags(create)),
         ..Command::DEFAULT
     },
     Command {
@@ -52,8 +26,7 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "Shows a token",
         arguments: "[options] [TOKEN | ACCESSOR]",
         about: "Shows the properties of a token. The default is the current token.",
-        flags: &[ACCESSOR],
-        run: Some(lookup),
+        run: Some(&WithFlags(lookup)),
         ..Command::DEFAULT
     },
     Command {
@@ -61,18 +34,7 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "Renews a token",
         arguments: "[options] [TOKEN | ACCESSOR]",
         about: "Renews a token. The default is the current token.",
-        flags: &[
-            FIELD,
-            ACCESSOR,
-            Flag::new("increment", Kind::Duration, "Requested TTL from now on."),
-            Flag::new("i", Kind::Duration, "Short for -increment."),
-            Flag::new(
-                "fail-if-not-fulfilled",
-                Kind::Bool,
-                "Fail if the token is renewed for less time than -increment.",
-            ),
-        ],
-        run: Some(renew),
+        run: Some(&WithFlags(renew)),
         ..Command::DEFAULT
     },
     Command {
@@ -81,16 +43,7 @@ pub const COMMANDS: &[Command] = &[
         arguments: "[options] [TOKEN | ACCESSOR]",
         about: "Revokes a token and all its child tokens:\n\n    \
                 $ {program} token revoke -accessor 5Vb1dTqqZ0Ir0H0GZs9BkWGf",
-        flags: &[
-            ACCESSOR,
-            Flag::new("self", Kind::Bool, "Revoke the current token."),
-            Flag::new(
-                "mode",
-                Kind::Text,
-                "\"orphan\" keeps the child tokens, \"path\" revokes all tokens that were created at a path.",
-            ),
-        ],
-        run: Some(revoke),
+        run: Some(&WithFlags(revoke)),
         ..Command::DEFAULT
     },
     Command {
@@ -98,91 +51,109 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "Shows the capabilities of a token",
         arguments: "[options] [TOKEN] PATH",
         about: "Shows the capabilities of a token on a path. The default is the current token.",
-        flags: &[ACCESSOR],
-        run: Some(capabilities),
+        run: Some(&WithFlags(capabilities)),
         ..Command::DEFAULT
     },
 ];
 
-fn create(invocation: &mut Invocation<'_, '_>) -> Outcome {
+flags! {
+    struct CreateFlags {
+        field: Option<String> => FIELD,
+        id: String => "Value of the token; requires sudo.",
+        display_name: String => "Display name, which appears in audit logs.",
+        ttl: GoDuration => "Initial TTL.",
+        explicit_max_ttl: GoDuration => "Maximum TTL, including all renewals.",
+        period: GoDuration => "TTL after each renewal. A periodic token can be renewed without limit.",
+        renewable: bool = true => "Allow renewal; true by default.",
+        orphan: bool => "Create a token without a parent. It stays valid if the current token is revoked.",
+        no_default_policy: bool => "Do not add the default policy.",
+        use_limit: i64 => "Number of requests for which the token can be used.",
+        type_: String = "service" => "Type of the token: service or batch.",
+        metadata: Vec<(String, String)> => "Metadata of the token, key=value; can be given more than once.",
+        policy: Vec<String> => "Name of a policy; can be given more than once.",
+        role: Option<String> => "Token role to use (auth/token/roles).",
+        entity_alias: String => "Entity alias of the token.",
+    }
+}
+
+fn create(invocation: &mut Invocation<'_, '_>, flags: &CreateFlags) -> Outcome {
     invocation.expect_args(0)?;
-    let flags = &invocation.flags;
-    let ttl = |flag| flags.go_duration(flag).unwrap_or(GoDuration(0)).to_string();
-    let text = |flag| flags.text(flag).unwrap_or_default();
-    let meta: Map<String, Value> =
-        flags.pairs("metadata").into_iter().map(|(key, value)| (key.to_owned(), value.into())).collect();
     let mut body = json!({
-        "display_name": text("display-name"),
-        "entity_alias": text("entity-alias"),
-        "explicit_max_ttl": ttl("explicit-max-ttl"),
-        "id": text("id"),
-        "meta": meta,
-        "no_default_policy": flags.bool("no-default-policy"),
-        "no_parent": flags.bool("orphan"),
-        "num_uses": flags.int("use-limit").unwrap_or(0),
-        "period": ttl("period"),
-        "renewable": !flags.has("renewable") || flags.bool("renewable"),
-        "ttl": ttl("ttl"),
-        "type": flags.text("type").unwrap_or("service"),
+        "display_name": flags.display_name,
+        "entity_alias": flags.entity_alias,
+        "explicit_max_ttl": flags.explicit_max_ttl,
+        "id": flags.id,
+        "meta": data::object(&flags.metadata),
+        "no_default_policy": flags.no_default_policy,
+        "no_parent": flags.orphan,
+        "num_uses": flags.use_limit,
+        "period": flags.period,
+        // Batch tokens cannot be renewed.
+        "renewable": flags.renewable && flags.type_ != "batch",
+        "ttl": flags.ttl,
+        "type": flags.type_,
     });
-    let policies = flags.list("policy");
-    if !policies.is_empty() {
-        body["policies"] = policies.into();
+    if !flags.policy.is_empty() {
+        body["policies"] = json!(flags.policy);
     }
-    // Batch tokens cannot be renewed.
-    if flags.text("type") == Some("batch") {
-        body["renewable"] = false.into();
-    }
-    let path = match flags.text("role") {
+    let path = match flags.role.as_deref() {
         Some(role) => format!("auth/token/create/{}", trim_path(role)),
         None => "auth/token/create".to_owned(),
     };
     let session = invocation.session()?;
-    let response = session.send("POST", &path, Some(&body));
-    let response = response.map_err(|error| invocation.report_api_error("Error creating token", &error))?;
-    Ok(response.map_or(0, |secret| print_or_field(invocation, secret)))
+    let response = session.send("POST", &path, Some(&body)).context("Error creating token")?;
+    response.map_or(Ok(()), |secret| print_or_field(invocation, secret, flags.field.as_deref()))
 }
 
 /// Returns the token or accessor among the arguments.
-fn token_argument(invocation: &mut Invocation<'_, '_>) -> Result<Option<String>, i32> {
+fn token_argument(invocation: &mut Invocation<'_, '_>, by_accessor: bool) -> Outcome<Option<String>> {
     match invocation.args.as_slice() {
-        [] if invocation.flags.bool("accessor") => {
-            Err(invocation.fail("Not enough arguments with -accessor (expected 1, got 0)"))
-        }
+        [] if by_accessor => Err(Error::new("Not enough arguments with -accessor (expected 1, got 0)")),
         [] => Ok(None),
         [one] => Ok(Some(one.trim().to_owned())),
-        more => {
-            let text = format!("Too many arguments (expected 0-1, got {})", more.len());
-            Err(invocation.fail(&text))
-        }
+        more => Err(Error::new(format!("Too many arguments (expected 0-1, got {})", more.len()))),
     }
 }
 
-fn lookup(invocation: &mut Invocation<'_, '_>) -> Outcome {
-    let token_argument = token_argument(invocation)?;
-    let by_accessor = invocation.flags.bool("accessor");
+flags! {
+    /// Flags of `token lookup` and `token capabilities`.
+    struct AccessorFlags {
+        accessor: bool => ACCESSOR,
+    }
+}
+
+fn lookup(invocation: &mut Invocation<'_, '_>, flags: &AccessorFlags) -> Outcome {
+    let token_argument = token_argument(invocation, flags.accessor)?;
     let session = invocation.session()?;
     let response = match token_argument {
         None => session.read("auth/token/lookup-self", &[]),
-        Some(accessor) if by_accessor => {
+        Some(accessor) if flags.accessor => {
             session.send("POST", "auth/token/lookup-accessor", Some(&json!({ "accessor": accessor })))
         }
         Some(token) => session.send("POST", "auth/token/lookup", Some(&json!({ "token": token }))),
     };
-    let response = response.map_err(|error| invocation.report_api_error("Error looking up token", &error))?;
-    Ok(response.map_or(0, |secret| invocation.print(secret)))
+    let response = response.context("Error looking up token")?;
+    response.map_or(Ok(()), |secret| invocation.print(secret))
 }
 
-fn renew(invocation: &mut Invocation<'_, '_>) -> Outcome {
-    let token_argument = token_argument(invocation)?;
-    let flags = &invocation.flags;
-    let by_accessor = flags.bool("accessor");
-    let increment = flags.duration("increment").or_else(|| flags.duration("i"));
+flags! {
+    struct RenewFlags {
+        field: Option<String> => FIELD,
+        accessor: bool => ACCESSOR,
+        increment: Option<GoDuration> => "Requested TTL from now on.",
+        i: Option<GoDuration> => "Short for -increment.",
+        fail_if_not_fulfilled: bool => "Fail if the token is renewed for less time than -increment.",
+    }
+}
+
+fn renew(invocation: &mut Invocation<'_, '_>, flags: &RenewFlags) -> Outcome {
+    let token_argument = token_argument(invocation, flags.accessor)?;
+    let increment = [flags.increment, flags.i].into_iter().flatten().find_map(GoDuration::unsigned);
     let increment = increment.map_or(0, |increment| increment.as_secs());
     let session = invocation.session()?;
     let response = match token_argument {
         None => session.send("PUT", "auth/token/renew-self", Some(&json!({ "increment": increment }))),
-        Some(accessor) if by_accessor => {
+        Some(accessor) if flags.accessor => {
             let body = json!({ "accessor": accessor, "increment": increment });
             session.send("POST", "auth/token/renew-accessor", Some(&body))
         }
@@ -190,38 +161,46 @@ fn renew(invocation: &mut Invocation<'_, '_>) -> Outcome {
             session.send("PUT", "auth/token/renew", Some(&json!({ "token": token, "increment": increment })))
         }
     };
-    let response = response.map_err(|error| invocation.report_api_error("Error renewing token", &error))?;
+    let response = response.context("Error renewing token")?;
     let renewed = response.as_ref().and_then(|secret| secret.auth()?.get("lease_duration")?.as_u64());
-    if invocation.flags.bool("fail-if-not-fulfilled") && renewed.unwrap_or(0) < increment {
-        return Err(invocation.fail(
+    if flags.fail_if_not_fulfilled && renewed.unwrap_or(0) < increment {
+        return Err(Error::new(
             "Token renewal completed with capped duration, failing the command because of --fail-if-not-fulfilled",
         ));
     }
-    Ok(response.map_or(0, |secret| print_or_field(invocation, secret)))
+    response.map_or(Ok(()), |secret| print_or_field(invocation, secret, flags.field.as_deref()))
 }
 
-fn revoke(invocation: &mut Invocation<'_, '_>) -> Outcome {
-    let own = invocation.flags.bool("self");
-    let by_accessor = invocation.flags.bool("accessor");
-    let mode = invocation.flags.text("mode").unwrap_or_default().to_owned();
+flags! {
+    struct RevokeFlags {
+        accessor: bool => ACCESSOR,
+        self_: bool => "Revoke the current token.",
+        mode: String =>
+            "\"orphan\" keeps the child tokens, \"path\" revokes all tokens that were created at a path.",
+    }
+}
+
+fn revoke(invocation: &mut Invocation<'_, '_>, flags: &RevokeFlags) -> Outcome {
+    let own = flags.self_;
+    let mode = flags.mode.clone();
     let got = invocation.args.len();
     let fault = match (got, own) {
         (0, false) => Some("Not enough arguments (expected 1 or -self, got 0)".to_owned()),
         (1.., true) => Some(format!("Too many arguments with -self (expected 0, got {got})")),
         (2.., false) => Some(format!("Too many arguments (expected 1 or -self, got {got})")),
-        _ if by_accessor && mode == "orphan" => Some("Cannot use -accessor with -mode=orphan".to_owned()),
-        _ if by_accessor && mode == "path" => Some("Cannot use -accessor with -mode=path".to_owned()),
+        _ if flags.accessor && mode == "orphan" => Some("Cannot use -accessor with -mode=orphan".to_owned()),
+        _ if flags.accessor && mode == "path" => Some("Cannot use -accessor with -mode=path".to_owned()),
         _ if own && !mode.is_empty() => Some("Cannot use -self with -mode".to_owned()),
         _ if !matches!(mode.as_str(), "" | "orphan" | "path") => Some(format!("Invalid mode: {mode}")),
         _ => None,
     };
     if let Some(fault) = fault {
-        return Err(invocation.fail(&fault));
+        return Err(Error::new(fault));
     }
     let token_argument =
         invocation.args.first().map(|token_argument| token_argument.trim().to_owned()).unwrap_or_default();
     let session = invocation.session()?;
-    let response = match (own, by_accessor, mode.as_str()) {
+    let response = match (own, flags.accessor, mode.as_str()) {
         (true, ..) => session.send("PUT", "auth/token/revoke-self", None),
         (_, true, _) => {
             session.send("POST", "auth/token/revoke-accessor", Some(&json!({ "accessor": token_argument })))
@@ -234,32 +213,30 @@ fn revoke(invocation: &mut Invocation<'_, '_>) -> Outcome {
         }
         _ => session.send("PUT", "auth/token/revoke", Some(&json!({ "token": token_argument }))),
     };
-    let response = response.map_err(|error| invocation.report_api_error("Error revoking token", &error))?;
+    let response = response.context("Error revoking token")?;
     if let Some(secret) = response {
         secret.print_warnings(invocation.ui);
     }
     invocation.ui.output("Success! Revoked token (if it existed)");
-    Ok(0)
+    Ok(())
 }
 
-fn capabilities(invocation: &mut Invocation<'_, '_>) -> Outcome {
-    let by_accessor = invocation.flags.bool("accessor");
+fn capabilities(invocation: &mut Invocation<'_, '_>, flags: &AccessorFlags) -> Outcome {
     let (token_argument, path) = match invocation.args.as_slice() {
-        [] => return Err(invocation.fail("Not enough arguments (expected 1-2, got 0)")),
-        [_] if by_accessor => {
-            return Err(invocation.fail("Not enough arguments with -accessor (expected 2, got 1)"));
+        [] => return Err(Error::new("Not enough arguments (expected 1-2, got 0)")),
+        [_] if flags.accessor => {
+            return Err(Error::new("Not enough arguments with -accessor (expected 2, got 1)"));
         }
         [path] => (None, path.clone()),
         [token_argument, path] => (Some(token_argument.clone()), path.clone()),
         more => {
-            let text = format!("Too many arguments (expected 1-2, got {})", more.len());
-            return Err(invocation.fail(&text));
+            return Err(Error::new(format!("Too many arguments (expected 1-2, got {})", more.len())));
         }
     };
     let session = invocation.session()?;
     let response = match token_argument {
         None => session.send("POST", "sys/capabilities-self", Some(&json!({ "path": path }))),
-        Some(accessor) if by_accessor => {
+        Some(accessor) if flags.accessor => {
             let body = json!({ "accessor": accessor, "path": path });
             session.send("POST", "sys/capabilities-accessor", Some(&body))
         }
@@ -267,8 +244,7 @@ fn capabilities(invocation: &mut Invocation<'_, '_>) -> Outcome {
             session.send("POST", "sys/capabilities", Some(&json!({ "token": token, "path": path })))
         }
     };
-    let response =
-        response.map_err(|error| invocation.report_api_error("Error listing capabilities", &error))?;
+    let response = response.context("Error listing capabilities")?;
     let found = response.and_then(|secret| secret.data).and_then(|mut data| data.remove("capabilities"));
     let mut names: Vec<String> = found
         .as_ref()
@@ -281,8 +257,8 @@ fn capabilities(invocation: &mut Invocation<'_, '_>) -> Outcome {
     names.sort_unstable();
     let (ui, format) = invocation.printer();
     if format != Format::Table {
-        return Ok(output::print(ui, format, Value::from(names).into()));
+        return output::print(ui, format, Value::from(names).into());
     }
     ui.output(&names.join(", "));
-    Ok(0)
+    Ok(())
 }

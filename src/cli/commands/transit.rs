@@ -5,7 +5,7 @@
 
 use serde_json::Value;
 
-use crate::cli::{Command, Invocation, Outcome, RequestError, Session, data};
+use crate::cli::{Command, Error, Invocation, NoFlags, Outcome, RequestError, Session, data};
 
 /// Definitions of `transit` and its subcommands.
 pub const COMMANDS: &[Command] = &[
@@ -24,7 +24,7 @@ pub const COMMANDS: &[Command] = &[
                 private key as PKCS #8 DER. The pairs are the fields of the endpoint PATH/import.\n\n    \
                 $ {program} transit import transit/keys/legacy @key.b64 type=rsa-2048",
         takes_pairs: true,
-        run: Some(|invocation| import(invocation, "import")),
+        run: Some(&NoFlags(|invocation| import(invocation, "import"))),
         ..Command::DEFAULT
     },
     Command {
@@ -35,7 +35,7 @@ pub const COMMANDS: &[Command] = &[
                 `transit import`.\n\n    \
                 $ {program} transit import-version transit/keys/legacy @next.b64",
         takes_pairs: true,
-        run: Some(|invocation| import(invocation, "import_version")),
+        run: Some(&NoFlags(|invocation| import(invocation, "import_version"))),
         ..Command::DEFAULT
     },
 ];
@@ -44,37 +44,35 @@ pub const COMMANDS: &[Command] = &[
 fn import(invocation: &mut Invocation<'_, '_>, endpoint: &str) -> Outcome {
     let args = std::mem::take(&mut invocation.args);
     let [path, material, pairs @ ..] = args.as_slice() else {
-        return Err(invocation.fail(&format!(
+        return Err(Error::new(format!(
             "Incorrect argument count (expected 2+, got {}). Wanted PATH to import into and KEY material.",
             args.len()
         )));
     };
     let Some((mount, _)) = path.rsplit_once("/keys/").filter(|(_, name)| !name.contains('/')) else {
-        return Err(invocation.fail("expected transit path and key name in the form :path:/keys/:name:"));
+        return Err(Error::new("expected transit path and key name in the form :path:/keys/:name:"));
     };
-    let material = read_material(material).map_err(|why| invocation.fail(&why))?;
+    let material = read_material(material)?;
     let session = invocation.session()?;
 
     invocation.ui.output("Retrieving wrapping key.");
     let wrapping_key = wrapping_key(&session, mount)
-        .map_err(|error| report(invocation, "failed to fetch wrapping key: ", &error))?;
+        .map_err(|error| import_error("failed to fetch wrapping key: ", &error))?;
     invocation.ui.output("Wrapping source key with ephemeral key.");
-    let ciphertext = keystead_keys::wrap_for_import(&material, &wrapping_key).map_err(|error| {
-        invocation.ui.error(&format!("failure wrapping source key: {error}"));
-        2
-    })?;
+    let ciphertext = keystead_keys::wrap_for_import(&material, &wrapping_key)
+        .map_err(|error| Error::new(format!("failure wrapping source key: {error}")).with_code(2))?;
     invocation.ui.output("Encrypting ephemeral key with wrapping key.");
-    let mut body = data::parse(pairs, invocation.ui)
-        .map_err(|why| invocation.fail(&format!("Failed to parse extra K=V data: {why}")))?;
+    let mut body =
+        data::parse(pairs, invocation.ui).map_err(|why| format!("Failed to parse extra K=V data: {why}"))?;
     body.insert("ciphertext".to_owned(), ciphertext.into());
 
     invocation.ui.output("Submitting wrapped key.");
     let response = session.send("PUT", &format!("{path}/{endpoint}"), Some(&body.into()));
-    if let Some(secret) = response.map_err(|error| report(invocation, "failed to call import:", &error))? {
+    if let Some(secret) = response.map_err(|error| import_error("failed to call import:", &error))? {
         secret.print_warnings(invocation.ui);
     }
     invocation.ui.output("Success!");
-    Ok(0)
+    Ok(())
 }
 
 /// Decodes the argument KEY.
@@ -101,11 +99,10 @@ fn wrapping_key(session: &Session, mount: &str) -> Result<String, RequestError> 
     }
 }
 
-/// Prints an error of the server after `prefix`, and returns the exit code.
-fn report(invocation: &mut Invocation<'_, '_>, prefix: &str, error: &RequestError) -> i32 {
+/// Returns the error for an error of the server, with `prefix` before its text.
+fn import_error(prefix: &str, error: &RequestError) -> Error {
     if let RequestError::NotSent(_) = error {
-        return invocation.report_api_error("", error);
+        return Error::api("", error);
     }
-    invocation.ui.error(&format!("{prefix}{error}"));
-    3
+    Error::new(format!("{prefix}{error}")).with_code(3)
 }

@@ -5,7 +5,7 @@ use zeroize::Zeroizing;
 
 use super::logical::{print_list, print_or_field};
 use crate::{
-    cli::{Command, FIELD, Invocation, Outcome},
+    cli::{Command, Context, Error, FieldFlags, Invocation, Outcome, WithFlags},
     client::Token,
 };
 
@@ -16,15 +16,14 @@ pub const COMMANDS: &[Command] = &[Command {
     arguments: "[options] [TOKEN]",
     about: "Returns the response behind a wrapping token and prints it like the original command. This \
                 works only once. Without TOKEN, the current token is the wrapping token.",
-    flags: &[FIELD],
-    run: Some(run),
+    run: Some(&WithFlags(run)),
     ..Command::DEFAULT
 }];
 
-fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
+fn run(invocation: &mut Invocation<'_, '_>, flags: &FieldFlags) -> Outcome {
     if invocation.args.len() > 1 {
         let got = invocation.args.len();
-        return Err(invocation.fail(&format!("Too many arguments (expected 0-1, got {got})")));
+        return Err(Error::new(format!("Too many arguments (expected 0-1, got {got})")));
     }
     let wrapping = invocation.args.first_mut().map(std::mem::take).map(Zeroizing::new);
     let wrapping =
@@ -48,13 +47,12 @@ fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
     {
         drop(Zeroizing::new(token));
     }
-    let response = response.map_err(|error| invocation.report_api_error("Error unwrapping", &error))?;
+    let response = response.context("Error unwrapping")?;
     let Some(secret) = response else {
-        invocation.ui.error("Could not find wrapped response");
-        return Err(2);
+        return Err(Error::new("Could not find wrapped response").with_code(2));
     };
-    if secret.keys().is_some() && !invocation.flags.has("field") {
-        return Ok(print_list(invocation, Some(secret), ""));
+    if secret.keys().is_some() && flags.field.is_none() {
+        return print_list(invocation, Some(secret), "");
     }
-    Ok(print_or_field(invocation, secret))
+    print_or_field(invocation, secret, flags.field.as_deref())
 }

@@ -1,7 +1,7 @@
 //! `version`, also as `-v`, `-version`, `--version`.
 
 use crate::{
-    cli::{Command, Invocation, Outcome, Program},
+    cli::{Command, Invocation, NoFlags, Outcome, Program},
     core::{API_VERSION, BUILD_DATE},
 };
 
@@ -12,7 +12,7 @@ pub const COMMANDS: &[Command] = &[Command {
     arguments: "",
     about: "Prints the version of this program, on one line.",
     calls_api: false,
-    run: Some(run),
+    run: Some(&NoFlags(run)),
     ..Command::DEFAULT
 }];
 
@@ -38,5 +38,5 @@ pub fn line(program: Program) -> String {
 fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
     let line = line(invocation.program);
     invocation.ui.output(&line);
-    Ok(0)
+    Ok(())
 }

@@ -2,14 +2,14 @@
 
 use serde_json::{Map, Value};
 
-use crate::cli::{Command, Format, Invocation, Outcome, output};
+use crate::cli::{Command, Context, Error, Format, Invocation, NoFlags, Outcome, output};
 
 /// Definition of the `version-history` command.
 pub const COMMANDS: &[Command] = &[Command {
     name: "version-history",
     synopsis: "Prints the version history of the server",
     about: "Prints the versions of the server that have used this data, and the time of each upgrade.",
-    run: Some(run),
+    run: Some(&NoFlags(run)),
     ..Command::DEFAULT
 }];
 
@@ -19,21 +19,18 @@ const NOTE: &str = "\nNote:\nUse of this command requires a server running Vault
 fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
     invocation.expect_args(0)?;
     let session = invocation.session()?;
-    let response = session.list("sys/version-history");
-    let response =
-        response.map_err(|error| invocation.report_api_error("Error reading version history", &error))?;
+    let response = session.list("sys/version-history").context("Error reading version history")?;
     let (ui, format) = invocation.printer();
     let Some(secret) = response.filter(|secret| secret.data.is_some()) else {
-        ui.error("\nInvalid response returned from Vault");
-        return Err(2);
+        return Err(Error::new("\nInvalid response returned from Vault").with_code(2));
     };
     ui.warn(NOTE);
     if format != Format::Table {
-        return Ok(secret.print(ui, format));
+        return secret.print(ui, format);
     }
     let keys = secret.keys().cloned().unwrap_or_default();
     ui.output(&table(&keys, secret.key_info().unwrap_or(&Map::new())));
-    Ok(0)
+    Ok(())
 }
 
 fn table(keys: &[Value], about: &Map<String, Value>) -> String {

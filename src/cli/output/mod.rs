@@ -13,7 +13,7 @@ use serde_json::{Map, Value};
 pub use table::{detailed_list, key_value_rows, map_table, narrow_table, section, table, title};
 pub use value::{format_go, format_go_list, looks_like_duration, short_duration};
 
-use super::Ui;
+use super::{Error, Outcome, Ui};
 
 /// Output format of a command, the value of `-format`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -98,34 +98,26 @@ impl<T: Into<Value>> From<T> for Document {
     }
 }
 
-/// Prints a document in a format, and returns the exit code.
-pub fn print(ui: &mut Ui<'_>, format: Format, document: Document) -> i32 {
-    match document.render(format) {
-        Ok(text) => {
-            if !text.is_empty() {
-                ui.output(&text);
-            }
-            0
-        }
-        Err(why) => {
-            ui.error(&why);
-            1
-        }
+/// Prints a document in a format.
+pub fn print(ui: &mut Ui<'_>, format: Format, document: Document) -> Outcome {
+    let text = document.render(format)?;
+    if !text.is_empty() {
+        ui.output(&text);
     }
+    Ok(())
 }
 
-/// Prints only the value of one field, for `-field`, and returns the exit code.
-pub fn print_field(ui: &mut Ui<'_>, format: Format, field: &str, value: Option<&Value>) -> i32 {
+/// Prints only the value of one field, for `-field`.
+pub fn print_field(ui: &mut Ui<'_>, format: Format, field: &str, value: Option<&Value>) -> Outcome {
     let Some(value) = value.filter(|value| !value.is_null()) else {
-        ui.error(&format!("Field {field:?} not present in secret"));
-        return 1;
+        return Err(Error::new(format!("Field {field:?} not present in secret")));
     };
     match format {
         Format::Table | Format::Raw | Format::Pretty => ui.output_raw(&format_go(value)),
         Format::Json => ui.output_raw(&json::render(&Document::Value(value.clone()))),
         Format::Yaml => ui.output_raw(&format!("{}\n", yaml::render(value))),
     }
-    0
+    Ok(())
 }
 
 #[cfg(test)]
@@ -135,9 +127,9 @@ mod tests {
 
     fn field(format: Format, value: &Value) -> (i32, String) {
         let mut out = Vec::new();
-        let code =
+        let printed =
             print_field(&mut Ui::new(std::io::empty(), &mut out, std::io::sink()), format, "x", Some(value));
-        (code, String::from_utf8(out).unwrap())
+        (printed.map_or_else(|error| error.code(), |()| 0), String::from_utf8(out).unwrap())
     }
 
     #[test]

@@ -14,59 +14,13 @@ use std::future::Future;
 use serde_json::Value;
 
 use crate::{
-    cli::{Command, Document, Flag, Format, Invocation, Kind, Outcome, output},
+    cli::{Command, Document, Error, Format, Invocation, Outcome, WithFlags, output},
     seal::{HsmKeyFacts, HsmTokenFacts, SealError},
 };
-use seals::ConfiguredSeal;
+use seals::{ConfiguredSeal, TokenFlags};
 
 /// Exit code if the PKCS#11 token rejects a call or does not respond.
 const TOKEN_REFUSED: i32 = 2;
-
-const FLAGS: &[Flag] = &[
-    Flag::new(
-        "config",
-        Kind::List,
-        "Configuration file or directory with the seal; can be given more than once.",
-    ),
-    Flag::new("seal", Kind::Text, "Name of the seal, if the configuration has several."),
-    Flag::new(
-        "lib",
-        Kind::Text,
-        "Path of the PKCS#11 module. This flag and those below override the configuration.",
-    ),
-    Flag::new("token-label", Kind::Text, "Label of the token."),
-    Flag::new("serial", Kind::Text, "Serial number of the token."),
-    Flag::new("slot", Kind::Text, "Number of the token's slot."),
-    Flag::new(
-        "pin-file",
-        Kind::Text,
-        "File with the PIN of the token's user. Without a PIN, the command asks for it.",
-    ),
-    Flag::new("key-label", Kind::Text, "Label of the wrapping key; \"keystead\" by default."),
-    Flag::new("key-id", Kind::Text, "ID of the wrapping key (CKA_ID), in hexadecimal."),
-    Flag::new(
-        "mechanism",
-        Kind::Text,
-        "Wrapping mechanism; by default the best one that the token supports.",
-    ),
-    Flag::new("timeout", Kind::Text, "Time limit for one call; 10s by default."),
-];
-
-/// The flags of `hsm status`.
-const STATUS_FLAGS: &[Flag] = &{
-    const RETRY: Flag = Flag::new(
-        "retry-pin",
-        Kind::Bool,
-        "Try a PIN again that the token refused before. This may lock the token.",
-    );
-    let mut flags = [RETRY; FLAGS.len() + 1];
-    let mut at = 0;
-    while at < FLAGS.len() {
-        flags[at] = FLAGS[at];
-        at += 1;
-    }
-    flags
-};
 
 /// Definitions of `hsm` and its subcommands.
 pub const COMMANDS: &[Command] = &[
@@ -84,10 +38,9 @@ pub const COMMANDS: &[Command] = &[
         about: "Creates the wrapping key on a token, and for RSA also an HMAC key, if they do not \
                 exist:\n\n    $ {program} hsm init -config=/etc/keystead/config.hcl\n\nThe keys cannot be \
                 exported from the token.",
-        flags: FLAGS,
         calls_api: false,
         has_format_flag: true,
-        run: Some(init),
+        run: Some(&WithFlags(init)),
         ..Command::DEFAULT
     },
     Command {
@@ -98,8 +51,7 @@ pub const COMMANDS: &[Command] = &[
                 also checks whether the root key is wrapped with the newest key of each token. This requires \
                 a Vault token with sudo on sys/seal-backend-sync.\n\nThe exit code is 1 if a wrapping key is \
                 missing or outdated, and 2 if a token does not work.",
-        flags: STATUS_FLAGS,
-        run: Some(status::run),
+        run: Some(&WithFlags(status::run)),
         ..Command::DEFAULT
     },
     Command {
@@ -108,8 +60,7 @@ pub const COMMANDS: &[Command] = &[
         about: "Compares how each configured seal protects the root key, asks the leader to correct what is \
                 missing, outdated or unusable, and waits for the result. The exit code is 2 if this does not \
                 succeed in time. It requires a Vault token with sudo on sys/seal-backend-sync.",
-        flags: sync::FLAGS,
-        run: Some(sync::run),
+        run: Some(&WithFlags(sync::run)),
         ..Command::DEFAULT
     },
     Command {
@@ -117,18 +68,17 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "Rotates the wrapping key on a token",
         about: "Creates a new wrapping key with the same label. The leader uses it within a minute. The old \
                 key stays on the token, because it unwraps what it wrapped.",
-        flags: FLAGS,
         calls_api: false,
         has_format_flag: true,
-        run: Some(rotate_key),
+        run: Some(&WithFlags(rotate_key)),
         ..Command::DEFAULT
     },
 ];
 
-fn init(invocation: &mut Invocation<'_, '_>) -> Outcome {
-    let opened = seals::single(invocation)?;
+fn init(invocation: &mut Invocation<'_, '_>, flags: &TokenFlags) -> Outcome {
+    let opened = seals::single(invocation, flags)?;
     let seal = &opened.seal;
-    let (token, key, made) = run_token_calls(invocation, async {
+    let (token, key, made) = run_token_calls(async {
         let (token, before) = seal.facts().await?;
         if before.missing.is_empty() {
             return Ok((token, before, false));
@@ -141,10 +91,10 @@ fn init(invocation: &mut Invocation<'_, '_>) -> Outcome {
     print_key(invocation, &opened, &token, &key, Some(made), text)
 }
 
-fn rotate_key(invocation: &mut Invocation<'_, '_>) -> Outcome {
-    let opened = seals::single(invocation)?;
+fn rotate_key(invocation: &mut Invocation<'_, '_>, flags: &TokenFlags) -> Outcome {
+    let opened = seals::single(invocation, flags)?;
     let seal = &opened.seal;
-    let (token, key) = run_token_calls(invocation, async {
+    let (token, key) = run_token_calls(async {
         seal.generate(true).await?;
         seal.facts().await
     })?;
@@ -165,7 +115,7 @@ fn print_key(
         if made.is_none() {
             ui.output("The leader uses it within a minute.");
         }
-        return Ok(0);
+        return Ok(());
     }
     let mut fields: Vec<(&str, Document)> = vec![
         ("seal", Value::from(opened.name.as_str()).into()),
@@ -176,19 +126,12 @@ fn print_key(
         ("check_value", key.kcv.as_str().into()),
     ];
     fields.extend(made.map(|made| ("made", made.into())));
-    Ok(output::print(ui, format, Document::object(fields)))
+    output::print(ui, format, Document::object(fields))
 }
 
-/// Runs calls to a PKCS#11 token. Prints the error if one fails.
-fn run_token_calls<T>(
-    invocation: &mut Invocation<'_, '_>,
-    work: impl Future<Output = Result<T, SealError>>,
-) -> Result<T, i32> {
+/// Runs calls to a PKCS#11 token.
+fn run_token_calls<T>(work: impl Future<Output = Result<T, SealError>>) -> Outcome<T> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime =
-        runtime.map_err(|error| invocation.fail(&format!("cannot start the event loop: {error}")))?;
-    runtime.block_on(work).map_err(|fault| {
-        invocation.ui.error(&fault.to_string());
-        TOKEN_REFUSED
-    })
+    let runtime = runtime.map_err(|error| format!("cannot start the event loop: {error}"))?;
+    runtime.block_on(work).map_err(|fault| Error::new(fault.to_string()).with_code(TOKEN_REFUSED))
 }

@@ -6,11 +6,11 @@ use serde_json::Value;
 
 use super::{
     TOKEN_REFUSED, run_token_calls,
-    seals::{self, ConfiguredSeal},
+    seals::{self, ConfiguredSeal, TokenFlags},
     wrapped_keys::{self, WrappedKey},
 };
 use crate::{
-    cli::{Document, Format, Invocation, Outcome, output, settings::ConnectionSettings},
+    cli::{Document, Error, Format, Invocation, Outcome, exit, flags, output},
     seal::{AutoSeal, HsmKeyFacts, HsmTokenFacts, SealError},
     secret::Kek,
 };
@@ -24,18 +24,26 @@ struct HsmSealReport {
     round_trip: Option<Duration>,
 }
 
+flags! {
+    /// Flags of `hsm status`.
+    pub struct StatusFlags {
+        token: TokenFlags,
+        retry_pin: bool => "Try a PIN again that the token refused before. This may lock the token.",
+    }
+}
+
 /// Runs `hsm status`, which tests the PKCS#11 tokens of the seals and shows their wrapping keys.
-pub fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
-    let all = seals::all(invocation)?;
+pub fn run(invocation: &mut Invocation<'_, '_>, flags: &StatusFlags) -> Outcome {
+    let all = seals::all(invocation, &flags.token)?;
     let mut found = Vec::new();
     let mut code = 0;
     for opened in &all {
-        if invocation.flags.bool("retry-pin")
+        if flags.retry_pin
             && let Err(fault) = opened.seal.forget_refused_pin()
         {
-            return Err(invocation.fail(&fault.to_string()));
+            return Err(Error::new(fault.to_string()));
         }
-        match run_token_calls(invocation, inspect(opened)) {
+        match run_token_calls(inspect(opened)) {
             Ok(seal) => {
                 if !seal.key.missing.is_empty() {
                     code = code.max(1);
@@ -43,13 +51,13 @@ pub fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
                 found.push(seal);
             }
             // Continue with the other seals.
-            Err(failed) => code = code.max(failed),
+            Err(failed) => code = code.max(invocation.report(Err(failed))),
         }
     }
-    let mut wraps = match read_wrapped_keys(invocation) {
+    let mut wraps = match read_wrapped_keys(invocation, &flags.token) {
         Ok(wraps) => wraps,
         Err(failed) => {
-            code = code.max(failed);
+            code = code.max(invocation.report(Err(failed)));
             Vec::new()
         }
     };
@@ -66,25 +74,24 @@ pub fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
         if all.is_empty() {
             let text = "The configured seals use no HSM. Set VAULT_ADDR and VAULT_TOKEN to see whether they can unseal the \
                         vault. `keystead operator diagnose` tests them.";
-            invocation.ui.error(text);
+            return Err(Error::new(text).with_code(TOKEN_REFUSED));
         }
-        return Err(TOKEN_REFUSED);
+        return exit(TOKEN_REFUSED);
     }
     let (ui, format) = invocation.printer();
     let printed = if format == Format::Table {
         let tables = found.iter().map(table).chain((!wraps.is_empty()).then(|| wrapped_keys::table(&wraps)));
         ui.output(&tables.collect::<Vec<_>>().join("\n\n"));
-        0
+        Ok(())
     } else {
         output::print(ui, format, Document::List(documents(&found, &wraps)))
     };
-    Ok(code.max(printed))
+    exit(code.max(invocation.report(printed)))
 }
 
 /// Returns the wrapped root keys of the server, if an address is configured.
-fn read_wrapped_keys(invocation: &mut Invocation<'_, '_>) -> Result<Vec<WrappedKey>, i32> {
-    let settings = ConnectionSettings { flags: &invocation.flags, environment: invocation.environment };
-    if settings.text("address", "ADDR").is_none() {
+fn read_wrapped_keys(invocation: &mut Invocation<'_, '_>, flags: &TokenFlags) -> Outcome<Vec<WrappedKey>> {
+    if invocation.settings().text(&invocation.http.address, "ADDR").is_none() {
         return Ok(Vec::new());
     }
     let session = invocation.session()?;
@@ -96,7 +103,7 @@ fn read_wrapped_keys(invocation: &mut Invocation<'_, '_>) -> Result<Vec<WrappedK
             return Ok(Vec::new());
         }
     };
-    if let Some(wanted) = invocation.flags.text("seal") {
+    if let Some(wanted) = flags.seal.as_deref() {
         all.retain(|wrap| wrap.seal == wanted);
     }
     Ok(all)

@@ -7,26 +7,21 @@ use serde_json::Value;
 use zeroize::Zeroizing;
 
 use crate::{
-    cli::{Invocation, session::wiped_body},
+    cli::{Invocation, Outcome, flags, session::wiped_body},
     client::{Address, Cause, Client, ClientConfig, ClientError, HttpResponse, ProxySettings, escape_query},
 };
 
-/// Returns the flags of a command that calls the KES API: its own, and those of the connection.
-macro_rules! client_flags {
-    ($($own:expr),* $(,)?) => {{
-        use $crate::cli::{Flag, Kind};
-        &[
-            $($own,)*
-            Flag::new("server", Kind::Text, "Address of the server (KES_SERVER); https://127.0.0.1:7373 by default."),
-            Flag::new("api-key", Kind::Text, "API key (KES_API_KEY). Or set KES_CLIENT_CERT and KES_CLIENT_KEY."),
-            Flag::new("a", Kind::Text, "Short for -api-key."),
-            Flag::new("ca-cert", Kind::Text, "PEM file with trusted CA certificates (KES_CACERT)."),
-            Flag::new("insecure", Kind::Bool, "Accept any certificate of the server."),
-            Flag::new("k", Kind::Bool, "Short for -insecure."),
-        ]
-    }};
+flags! {
+    /// Flags of the commands that call the KES API.
+    pub struct ClientFlags {
+        server: Option<String> => "Address of the server (KES_SERVER); https://127.0.0.1:7373 by default.",
+        api_key: Option<String> => "API key (KES_API_KEY). Or set KES_CLIENT_CERT and KES_CLIENT_KEY.",
+        a: Option<String> => "Short for -api-key.",
+        ca_cert: Option<String> => "PEM file with trusted CA certificates (KES_CACERT).",
+        insecure: bool => "Accept any certificate of the server.",
+        k: bool => "Short for -insecure.",
+    }
 }
-pub(super) use client_flags;
 
 /// Client of a KES server. Calls block. Errors are messages for the user.
 pub struct KesClient {
@@ -36,24 +31,25 @@ pub struct KesClient {
 
 impl KesClient {
     /// Creates the client of a command. It does not connect yet.
-    ///
-    /// # Errors
-    /// The exit code of the command, after printing the error.
-    pub fn open(invocation: &mut Invocation<'_, '_>) -> Result<Self, i32> {
-        Self::with_timeout(invocation, Duration::from_secs(60))
+    pub fn open(invocation: &Invocation<'_, '_>, flags: &ClientFlags) -> Outcome<Self> {
+        Self::with_timeout(invocation, flags, Duration::from_secs(60))
     }
 
     /// As [`KesClient::open`], with a time limit for each response or piece of a stream.
-    pub fn with_timeout(invocation: &mut Invocation<'_, '_>, timeout: Duration) -> Result<Self, i32> {
-        let open = || {
-            let config = ClientConfig { timeout, ..config(invocation)? };
+    pub fn with_timeout(
+        invocation: &Invocation<'_, '_>,
+        flags: &ClientFlags,
+        timeout: Duration,
+    ) -> Outcome<Self> {
+        let open = || -> Result<Self, String> {
+            let config = ClientConfig { timeout, ..config(invocation, flags)? };
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
             Ok(Self {
                 client: Client::new(config).map_err(|error| error.to_string())?,
                 runtime: runtime.map_err(|error| format!("cannot start the async runtime: {error}"))?,
             })
         };
-        open().map_err(|why: String| super::fail(invocation, &why))
+        open().map_err(super::fail)
     }
 
     /// Returns host and port of the server.
@@ -113,16 +109,16 @@ impl KesClient {
 }
 
 /// Reads the address and the TLS settings from flags, or else from the environment.
-fn config(invocation: &Invocation<'_, '_>) -> Result<ClientConfig, String> {
-    let (flags, environment) = (&invocation.flags, invocation.environment);
+fn config(invocation: &Invocation<'_, '_>, flags: &ClientFlags) -> Result<ClientConfig, String> {
+    let environment = invocation.environment;
     let variable =
         |names: &[&str]| names.iter().find_map(|name| environment.variable(name).filter(|v| !v.is_empty()));
     let mut tls = ClientTls {
-        ca_file: flags.text("ca-cert").or(variable(&["KES_CACERT"])).map(PathBuf::from),
-        skip_verify: flags.bool("insecure") || flags.bool("k"),
+        ca_file: flags.ca_cert.as_deref().or(variable(&["KES_CACERT"])).map(PathBuf::from),
+        skip_verify: flags.insecure || flags.k,
         ..ClientTls::default()
     };
-    let api_key_flag = flags.text("api-key").or(flags.text("a"));
+    let api_key_flag = flags.api_key.as_deref().or(flags.a.as_deref());
     let api_key = api_key_flag.or(variable(&["MINIO_KES_API_KEY", "KES_API_KEY"]));
     let cert = variable(&["MINIO_KES_CERT_FILE", "KES_CLIENT_CERT", "KES_CLIENT_TLS_CERT_FILE"]);
     let key = variable(&["MINIO_KES_KEY_FILE", "KES_CLIENT_KEY", "KES_CLIENT_TLS_KEY_FILE"]);
@@ -141,7 +137,7 @@ fn config(invocation: &Invocation<'_, '_>) -> Result<ClientConfig, String> {
         }
         _ => return Err("no identity: set KES_API_KEY, or KES_CLIENT_CERT and KES_CLIENT_KEY".to_owned()),
     }
-    let server = flags.text("server").or(variable(&["MINIO_KES_SERVER", "KES_SERVER"]));
+    let server = flags.server.as_deref().or(variable(&["MINIO_KES_SERVER", "KES_SERVER"]));
     let server = server.unwrap_or("127.0.0.1:7373").trim_start_matches("https://");
     if server.contains("://") {
         return Err("the address of a KES server must start with https://".to_owned());

@@ -9,24 +9,12 @@ use keystead_tls::{
 use serde_json::json;
 
 use super::{
-    COLOR, JSON, KES_COMMAND, MOUNT, VAULT_COMMAND, arguments,
-    client::{KesClient, client_flags},
-    created_at, fail, list, policy, print_info, text,
+    InfoFlags, KES_COMMAND, VAULT_COMMAND, arguments, client::KesClient, created_at, fail, list, policy,
+    print_info, text,
 };
-use crate::cli::{Command, Flag, Invocation, Kind, Outcome, commands::tls::write_new};
-
-const NEW_FLAGS: &[Flag] = &[
-    Flag::new("key", Kind::Text, "File for the private key."),
-    Flag::new("cert", Kind::Text, "File for the certificate."),
-    Flag::new("force", Kind::Bool, "Replace existing files."),
-    Flag::new("f", Kind::Bool, "Short for -force."),
-    Flag::new("dns", Kind::CommaList, "Host name in the certificate; can be given more than once."),
-    Flag::new("ip", Kind::CommaList, "IP address in the certificate; can be given more than once."),
-    Flag::new("expiry", Kind::Duration, "Validity of the certificate; 720h by default."),
-    Flag::new("time", Kind::Duration, "Older name of -expiry."),
-    Flag::new("t", Kind::Duration, "Short for -time."),
-    Flag::new("server", Kind::Bool, "Accepted for scripts. Each certificate works for servers, too."),
-];
+use crate::cli::{
+    CommaList, Command, GoDuration, Invocation, NoFlags, Outcome, WithFlags, commands::tls::write_new, flags,
+};
 
 /// Definitions of `kes identity`, `kes tool` and their subcommands.
 pub const COMMANDS: &[Command] = &[
@@ -44,8 +32,7 @@ pub const COMMANDS: &[Command] = &[
         about: "Creates an API key, and prints it with its identity. With -key and -cert, it also writes a \
                 self-signed certificate for the same identity. It calls no server.\n\n    $ {program} kes \
                 identity new -key=minio.key -cert=minio.crt minio",
-        flags: NEW_FLAGS,
-        run: Some(new),
+        run: Some(&WithFlags(new)),
         ..KES_COMMAND
     },
     Command {
@@ -53,7 +40,7 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "Prints the identity of an API key or a certificate",
         arguments: "API_KEY | FILE...",
         about: "Prints the identity of an API key or of the certificate in a PEM file. It calls no server.",
-        run: Some(of),
+        run: Some(&NoFlags(|invocation| of(invocation, None))),
         ..KES_COMMAND
     },
     Command {
@@ -61,8 +48,7 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "Describes an identity",
         arguments: "[options] [IDENTITY]",
         about: "Prints the role and the policy of an identity; by default, of your own.",
-        flags: client_flags![JSON, COLOR],
-        run: Some(info),
+        run: Some(&WithFlags(info)),
         ..KES_COMMAND
     },
     Command {
@@ -70,8 +56,7 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "Lists identities",
         arguments: "[options] [PREFIX]",
         about: "Lists the identities that start with PREFIX.",
-        flags: client_flags![JSON, COLOR],
-        run: Some(|invocation| list(invocation, "Identity", "identities")),
+        run: Some(&WithFlags(|invocation, flags| list(invocation, flags, "Identity", "identities"))),
         ..KES_COMMAND
     },
     Command {
@@ -79,8 +64,9 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "Removes identities from a cluster",
         arguments: "[options] IDENTITY...",
         about: "Removes identities, so that they lose all access. It needs VAULT_ADDR and a token with sudo.",
-        flags: &[MOUNT],
-        run: Some(|invocation| policy::remove(invocation, "identities", "identity")),
+        run: Some(&WithFlags(|invocation, flags| {
+            policy::remove(invocation, flags, "identities", "identity")
+        })),
         ..VAULT_COMMAND
     },
     Command {
@@ -100,8 +86,7 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "Creates a self-signed certificate",
         arguments: "[options] [SUBJECT]",
         about: "Creates a private key and a self-signed certificate, by default private.key and public.crt.",
-        flags: NEW_FLAGS,
-        run: Some(new_certificate),
+        run: Some(&WithFlags(new_certificate)),
         ..KES_COMMAND
     },
     Command {
@@ -109,27 +94,39 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "Prints the identity of a certificate",
         arguments: "[options] FILE",
         about: "Prints the identity of the certificate in a PEM file.",
-        flags: &[Flag::new("hash", Kind::Text, "Hash function. Servers accept only SHA-256.")],
-        run: Some(of),
+        run: Some(&WithFlags(|invocation, flags: &OfFlags| of(invocation, flags.hash.as_deref()))),
         ..KES_COMMAND
     },
 ];
 
-fn new(invocation: &mut Invocation<'_, '_>) -> Outcome {
+flags! {
+    /// Flags of `kes identity new` and `kes tool identity new`.
+    struct NewFlags {
+        key: Option<String> => "File for the private key.",
+        cert: Option<String> => "File for the certificate.",
+        force: bool => "Replace existing files.",
+        f: bool => "Short for -force.",
+        dns: Option<CommaList> => "Host name in the certificate; can be given more than once.",
+        ip: Option<CommaList> => "IP address in the certificate; can be given more than once.",
+        expiry: Option<GoDuration> => "Validity of the certificate; 720h by default.",
+        time: Option<GoDuration> => "Older name of -expiry.",
+        t: Option<GoDuration> => "Short for -time.",
+        server: bool => "Accepted for scripts. Each certificate works for servers, too.",
+    }
+}
+
+fn new(invocation: &mut Invocation<'_, '_>, flags: &NewFlags) -> Outcome {
     let subject = arguments(invocation, 0, 1)?.pop();
     let api_key = ApiKey::generate();
-    let flags = &invocation.flags;
-    let files = match (flags.text("key"), flags.text("cert")) {
+    let files = match (flags.key.as_deref(), flags.cert.as_deref()) {
         (Some(key), Some(cert)) => {
-            let files = format!("\n\nPrivate key: {key}\nCertificate: {cert}");
-            let written = write_certificate(invocation, &api_key, subject, key, cert);
-            written.map_err(|why| fail(invocation, &why))?;
-            files
+            write_certificate(flags, &api_key, subject, key, cert).map_err(fail)?;
+            format!("\n\nPrivate key: {key}\nCertificate: {cert}")
         }
-        (None, None) if !["dns", "ip", "expiry", "time", "t"].iter().any(|flag| flags.has(flag)) => {
+        (None, None) if flags.dns.is_none() && flags.ip.is_none() && validity(flags).is_none() => {
             String::new()
         }
-        _ => return Err(fail(invocation, "a certificate needs both -key and -cert")),
+        _ => return Err(fail("a certificate needs both -key and -cert")),
     };
     // Scripts find the values by the lines before them, which are those of KES.
     invocation.ui.output(&format!(
@@ -138,48 +135,55 @@ fn new(invocation: &mut Invocation<'_, '_>) -> Outcome {
         *api_key.expose(),
         api_key.identity(),
     ));
-    Ok(0)
+    Ok(())
 }
 
-fn new_certificate(invocation: &mut Invocation<'_, '_>) -> Outcome {
+fn new_certificate(invocation: &mut Invocation<'_, '_>, flags: &NewFlags) -> Outcome {
     let subject = arguments(invocation, 0, 1)?.pop();
     let api_key = ApiKey::generate();
-    let key = invocation.flags.text("key").unwrap_or("private.key").to_owned();
-    let cert = invocation.flags.text("cert").unwrap_or("public.crt").to_owned();
-    write_certificate(invocation, &api_key, subject, &key, &cert).map_err(|why| fail(invocation, &why))?;
+    let key = flags.key.as_deref().unwrap_or("private.key");
+    let cert = flags.cert.as_deref().unwrap_or("public.crt");
+    write_certificate(flags, &api_key, subject, key, cert).map_err(fail)?;
     if invocation.ui.prints_to_terminal() {
         let identity = api_key.identity();
         invocation
             .ui
             .output(&format!("\n  Private key:  {key}\n  Certificate:  {cert}\n  Identity:     {identity}"));
     }
-    Ok(0)
+    Ok(())
+}
+
+/// Returns `-expiry`, or one of its other names.
+fn validity(flags: &NewFlags) -> Option<GoDuration> {
+    flags.expiry.or(flags.time).or(flags.t)
 }
 
 /// Writes the private key of an API key with mode 0600, and a self-signed certificate for it.
 fn write_certificate(
-    invocation: &Invocation<'_, '_>,
+    flags: &NewFlags,
     api_key: &ApiKey,
     subject: Option<String>,
     key_path: &str,
     cert_path: &str,
 ) -> Result<(), String> {
-    let flags = &invocation.flags;
-    let dns: Vec<String> = flags.list("dns").into_iter().map(str::to_owned).collect();
-    let ips =
-        flags.list("ip").into_iter().map(|ip| ip.parse().map_err(|_| format!("{ip:?} is not an IP address")));
+    let dns = flags.dns.as_ref().map_or(&[][..], |names| &names.0);
+    let ips = flags
+        .ip
+        .iter()
+        .flat_map(|ips| &ips.0)
+        .map(|ip| ip.parse().map_err(|_| format!("{ip:?} is not an IP address")));
     let ips: Vec<IpAddr> = ips.collect::<Result<_, _>>()?;
-    let validity = match ["expiry", "time", "t"].into_iter().find(|flag| flags.has(flag)) {
-        Some(flag) => {
-            flags.duration(flag).filter(|time| !time.is_zero()).ok_or("the validity must be positive")?
+    let validity = match validity(flags) {
+        Some(given) => {
+            given.unsigned().filter(|time| !time.is_zero()).ok_or("the validity must be positive")?
         }
         None => Duration::from_secs(720 * 3_600),
     };
     let subject = subject.unwrap_or_else(|| api_key.identity());
     let (cert, key) =
-        api_key.self_signed(&subject, &dns, &ips, validity).map_err(|error| error.to_string())?;
+        api_key.self_signed(&subject, dns, &ips, validity).map_err(|error| error.to_string())?;
     let files = [(cert_path, cert.as_str(), 0o644), (key_path, key.as_str(), 0o600)];
-    let force = flags.bool("force") || flags.bool("f");
+    let force = flags.force || flags.f;
     let existing = files.iter().find(|(path, ..)| fs::symlink_metadata(path).is_ok());
     if let Some((path, ..)) = existing.filter(|_| !force) {
         return Err(format!("{path} already exists; use --force to replace it"));
@@ -212,14 +216,19 @@ fn write_files(files: &[(&str, &str, u32)], replace: bool, created: &mut Vec<Str
     Ok(())
 }
 
-fn of(invocation: &mut Invocation<'_, '_>) -> Outcome {
+flags! {
+    struct OfFlags {
+        hash: Option<String> => "Hash function. Servers accept only SHA-256.",
+    }
+}
+
+fn of(invocation: &mut Invocation<'_, '_>, hash: Option<&str>) -> Outcome {
     let sources = arguments(invocation, 1, usize::MAX)?;
-    if invocation.flags.text("hash").is_some_and(|hash| !hash.replace('-', "").eq_ignore_ascii_case("sha256"))
-    {
-        return Err(fail(invocation, "-hash must be SHA-256, because servers accept no other identity"));
+    if hash.is_some_and(|hash| !hash.replace('-', "").eq_ignore_ascii_case("sha256")) {
+        return Err(fail("-hash must be SHA-256, because servers accept no other identity"));
     }
     for source in &sources {
-        let identity = identify(source).map_err(|why| fail(invocation, &why))?;
+        let identity = identify(source).map_err(fail)?;
         match (sources.len(), invocation.ui.prints_to_terminal()) {
             (1, true) => invocation.ui.output(&format!("\n  Identity:  {identity}")),
             (1, false) => invocation.ui.output_raw(&identity),
@@ -227,7 +236,7 @@ fn of(invocation: &mut Invocation<'_, '_>) -> Outcome {
             (_, false) => invocation.ui.output(&json!({ "name": source, "identity": identity }).to_string()),
         }
     }
-    Ok(0)
+    Ok(())
 }
 
 /// Returns the identity of an API key, or of the first certificate in a file.
@@ -240,14 +249,14 @@ fn identify(source: &str) -> Result<String, String> {
     chain.first().and_then(|der| identity_of(der)).ok_or_else(|| format!("{source} has no X.509 certificate"))
 }
 
-fn info(invocation: &mut Invocation<'_, '_>) -> Outcome {
+fn info(invocation: &mut Invocation<'_, '_>, flags: &InfoFlags) -> Outcome {
     let named = arguments(invocation, 0, 1)?.pop();
-    let client = KesClient::open(invocation)?;
+    let client = KesClient::open(invocation, &flags.client)?;
     let info = match &named {
         Some(identity) => client.call("GET", "/v1/identity/describe/", identity, None),
         None => client.call("GET", "/v1/identity/self/describe", "", None),
     };
-    let info = info.map_err(|why| fail(invocation, &format!("failed to describe the identity: {why}")))?;
+    let info = info.map_err(|why| fail(format!("failed to describe the identity: {why}")))?;
     let date = created_at(&info);
     let mut rows = vec![
         ("Identity", named.as_deref().unwrap_or(text(&info, "identity"))),
@@ -257,5 +266,5 @@ fn info(invocation: &mut Invocation<'_, '_>) -> Outcome {
         ("Policy", text(&info, "policy")),
     ];
     rows.extend(policy::rule_rows(&info));
-    print_info(invocation, &info, &rows)
+    print_info(invocation, flags.json, &info, &rows)
 }

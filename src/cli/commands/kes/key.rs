@@ -4,11 +4,11 @@ use base64::{Engine as _, prelude::BASE64_STANDARD};
 use serde_json::{Value, json};
 
 use super::{
-    COLOR, JSON, KES_COMMAND, arguments,
-    client::{KesClient, client_flags},
+    InfoFlags, KES_COMMAND, arguments,
+    client::{ClientFlags, KesClient},
     created_at, fail, list, print_info, text,
 };
-use crate::cli::{Command, Invocation, Outcome};
+use crate::cli::{Command, Invocation, Outcome, WithFlags};
 
 /// Definitions of `kes key` and its subcommands.
 pub const COMMANDS: &[Command] = &[
@@ -23,8 +23,7 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "Creates keys",
         arguments: "[options] NAME...",
         about: "Creates keys. It fails if a key exists.\n\n    $ {program} kes key create my-key",
-        flags: client_flags![],
-        run: Some(create),
+        run: Some(&WithFlags(create)),
         ..KES_COMMAND
     },
     Command {
@@ -32,8 +31,7 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "Imports a key",
         arguments: "[options] NAME KEY",
         about: "Imports an AES-256 key. KEY is 32 bytes in base64.",
-        flags: client_flags![],
-        run: Some(import),
+        run: Some(&WithFlags(import)),
         ..KES_COMMAND
     },
     Command {
@@ -41,8 +39,7 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "Describes a key",
         arguments: "[options] NAME",
         about: "Prints the algorithm of a key, and when and by which identity it was created.",
-        flags: client_flags![JSON, COLOR],
-        run: Some(info),
+        run: Some(&WithFlags(info)),
         ..KES_COMMAND
     },
     Command {
@@ -50,8 +47,7 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "Lists keys",
         arguments: "[options] [PREFIX]",
         about: "Lists the keys whose names start with PREFIX.",
-        flags: client_flags![JSON, COLOR],
-        run: Some(|invocation| list(invocation, "Key", "names")),
+        run: Some(&WithFlags(|invocation, flags| list(invocation, flags, "Key", "names"))),
         ..KES_COMMAND
     },
     Command {
@@ -59,8 +55,9 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "Deletes keys",
         arguments: "[options] NAME...",
         about: "Deletes keys at once. Data that was encrypted with them cannot be read any more.",
-        flags: client_flags![],
-        run: Some(|invocation| for_each_key(invocation, "DELETE", "/v1/key/delete/", "remove")),
+        run: Some(&WithFlags(|invocation, flags| {
+            for_each_key(invocation, flags, "DELETE", "/v1/key/delete/", "remove")
+        })),
         ..KES_COMMAND
     },
     Command {
@@ -68,8 +65,7 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "Encrypts a message",
         arguments: "[options] NAME MESSAGE",
         about: "Encrypts a text, and prints the ciphertext in base64.",
-        flags: client_flags![],
-        run: Some(encrypt),
+        run: Some(&WithFlags(encrypt)),
         ..KES_COMMAND
     },
     Command {
@@ -77,8 +73,7 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "Decrypts a ciphertext",
         arguments: "[options] NAME CIPHERTEXT [CONTEXT]",
         about: "Decrypts a ciphertext. Ciphertext, context and the printed plaintext are in base64.",
-        flags: client_flags![],
-        run: Some(decrypt),
+        run: Some(&WithFlags(decrypt)),
         ..KES_COMMAND
     },
     Command {
@@ -87,42 +82,47 @@ pub const COMMANDS: &[Command] = &[
         arguments: "[options] NAME [CONTEXT]",
         about: "Generates a data key, and prints it in plain and in encrypted form. CONTEXT is in base64. \
                 Decryption needs the same context.",
-        flags: client_flags![],
-        run: Some(data_key),
+        run: Some(&WithFlags(data_key)),
         ..KES_COMMAND
     },
 ];
 
-fn create(invocation: &mut Invocation<'_, '_>) -> Outcome {
+fn create(invocation: &mut Invocation<'_, '_>, flags: &ClientFlags) -> Outcome {
     // Old releases of KES import with `key create NAME KEY`. That must not create a random key.
     if invocation.args.iter().any(|argument| argument.ends_with('=')) {
-        return Err(fail(invocation, "an argument looks like a key; use `kes key import NAME KEY`"));
+        return Err(fail("an argument looks like a key; use `kes key import NAME KEY`"));
     }
-    for_each_key(invocation, "POST", "/v1/key/create/", "create")
+    for_each_key(invocation, flags, "POST", "/v1/key/create/", "create")
 }
 
-fn for_each_key(invocation: &mut Invocation<'_, '_>, method: &str, route: &str, verb: &str) -> Outcome {
+fn for_each_key(
+    invocation: &mut Invocation<'_, '_>,
+    flags: &ClientFlags,
+    method: &str,
+    route: &str,
+    verb: &str,
+) -> Outcome {
     let names = arguments(invocation, 1, usize::MAX)?;
-    let client = KesClient::open(invocation)?;
+    let client = KesClient::open(invocation, flags)?;
     for name in names {
         let done = client.call(method, route, &name, None);
-        done.map_err(|why| fail(invocation, &format!("failed to {verb} key {name:?}: {why}")))?;
+        done.map_err(|why| fail(format!("failed to {verb} key {name:?}: {why}")))?;
     }
-    Ok(0)
+    Ok(())
 }
 
-fn import(invocation: &mut Invocation<'_, '_>) -> Outcome {
+fn import(invocation: &mut Invocation<'_, '_>, flags: &ClientFlags) -> Outcome {
     let args = arguments(invocation, 2, 2)?;
-    let body = json!({ "key": base64_argument(invocation, "key", args.get(1))?, "cipher": "AES256" });
-    let done = KesClient::open(invocation)?.call("POST", "/v1/key/import/", &args[0], Some(&body));
-    done.map_err(|why| fail(invocation, &format!("failed to import {:?}: {why}", args[0])))?;
-    Ok(0)
+    let body = json!({ "key": base64_argument("key", args.get(1))?, "cipher": "AES256" });
+    let done = KesClient::open(invocation, flags)?.call("POST", "/v1/key/import/", &args[0], Some(&body));
+    done.map_err(|why| fail(format!("failed to import {:?}: {why}", args[0])))?;
+    Ok(())
 }
 
-fn info(invocation: &mut Invocation<'_, '_>) -> Outcome {
+fn info(invocation: &mut Invocation<'_, '_>, flags: &InfoFlags) -> Outcome {
     let name = arguments(invocation, 1, 1)?.remove(0);
-    let key = KesClient::open(invocation)?.call("GET", "/v1/key/describe/", &name, None);
-    let key = key.map_err(|why| fail(invocation, &format!("failed to describe key {name:?}: {why}")))?;
+    let key = KesClient::open(invocation, &flags.client)?.call("GET", "/v1/key/describe/", &name, None);
+    let key = key.map_err(|why| fail(format!("failed to describe key {name:?}: {why}")))?;
     let date = created_at(&key);
     let rows = [
         ("Name", text(&key, "name")),
@@ -130,60 +130,56 @@ fn info(invocation: &mut Invocation<'_, '_>) -> Outcome {
         ("Date", &date),
         ("Owner", text(&key, "created_by")),
     ];
-    print_info(invocation, &key, &rows)
+    print_info(invocation, flags.json, &key, &rows)
 }
 
-fn encrypt(invocation: &mut Invocation<'_, '_>) -> Outcome {
+fn encrypt(invocation: &mut Invocation<'_, '_>, flags: &ClientFlags) -> Outcome {
     let args = arguments(invocation, 2, 2)?;
     let body = json!({ "plaintext": BASE64_STANDARD.encode(&args[1]) });
-    use_key(invocation, "encrypt", &args[0], &body, &["ciphertext"])
+    use_key(invocation, flags, "encrypt", &args[0], &body, &["ciphertext"])
 }
 
-fn decrypt(invocation: &mut Invocation<'_, '_>) -> Outcome {
+fn decrypt(invocation: &mut Invocation<'_, '_>, flags: &ClientFlags) -> Outcome {
     let args = arguments(invocation, 2, 3)?;
     let body = json!({
-        "ciphertext": base64_argument(invocation, "ciphertext", args.get(1))?,
-        "context": base64_argument(invocation, "context", args.get(2))?,
+        "ciphertext": base64_argument("ciphertext", args.get(1))?,
+        "context": base64_argument("context", args.get(2))?,
     });
-    use_key(invocation, "decrypt", &args[0], &body, &["plaintext"])
+    use_key(invocation, flags, "decrypt", &args[0], &body, &["plaintext"])
 }
 
-fn data_key(invocation: &mut Invocation<'_, '_>) -> Outcome {
+fn data_key(invocation: &mut Invocation<'_, '_>, flags: &ClientFlags) -> Outcome {
     let args = arguments(invocation, 1, 2)?;
-    let body = json!({ "context": base64_argument(invocation, "context", args.get(1))? });
-    use_key(invocation, "generate", &args[0], &body, &["plaintext", "ciphertext"])
+    let body = json!({ "context": base64_argument("context", args.get(1))? });
+    use_key(invocation, flags, "generate", &args[0], &body, &["plaintext", "ciphertext"])
 }
 
 /// Calls an operation of a key, and prints `fields` of the response. A pipe gets them as JSON.
 fn use_key(
     invocation: &mut Invocation<'_, '_>,
+    flags: &ClientFlags,
     operation: &str,
     name: &str,
     body: &Value,
     fields: &[&str],
 ) -> Outcome {
     let route = format!("/v1/key/{operation}/");
-    let response = KesClient::open(invocation)?.call("POST", &route, name, Some(body));
-    let response = response
-        .map_err(|why| fail(invocation, &format!("failed to {operation} with key {name:?}: {why}")))?;
+    let response = KesClient::open(invocation, flags)?.call("POST", &route, name, Some(body));
+    let response = response.map_err(|why| fail(format!("failed to {operation} with key {name:?}: {why}")))?;
     let values = fields.iter().map(|field| (*field, text(&response, field)));
     let output = match invocation.ui.prints_to_terminal() {
         true => values.map(|(field, value)| format!("\n{:<11} {value}", format!("{field}:"))).collect(),
         false => Value::from_iter(values).to_string(),
     };
     invocation.ui.output_raw(&output);
-    Ok(0)
+    Ok(())
 }
 
 /// Returns an argument that must be base64. A missing one is empty.
-fn base64_argument(
-    invocation: &mut Invocation<'_, '_>,
-    what: &str,
-    argument: Option<&String>,
-) -> Result<String, i32> {
+fn base64_argument(what: &str, argument: Option<&String>) -> Outcome<String> {
     let argument = argument.cloned().unwrap_or_default();
     match keystead_keys::decode_base64(&argument) {
         Ok(_) => Ok(argument),
-        Err(error) => Err(fail(invocation, &format!("invalid {what}: {error}"))),
+        Err(error) => Err(fail(format!("invalid {what}: {error}"))),
     }
 }

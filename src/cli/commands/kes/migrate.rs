@@ -11,9 +11,9 @@ use keystead_keys::KesKey;
 use serde_json::{Value, json};
 use zeroize::Zeroizing;
 
-use super::{fail, text, transit_mount};
+use super::{MountFlags, fail, text, transit_mount};
 use crate::{
-    cli::{Format, Invocation, Outcome, RequestError, RequestMode, session::Session},
+    cli::{Error, Format, Invocation, Outcome, RequestError, RequestMode, flags, session::Session},
     logical::time::rfc3339,
     policy::kes::is_valid_name,
     secret::{SecretString, random_array},
@@ -60,18 +60,26 @@ impl From<StoreError> for Failure {
     }
 }
 
-/// Runs `kes migrate`.
-pub fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
-    if invocation.request_mode != RequestMode::Send || invocation.format != Format::Table {
-        return Err(fail(invocation, "this command has no -output-curl-string, -output-policy or -format"));
+flags! {
+    /// Flags of `kes migrate`.
+    pub struct MigrateFlags {
+        from: Option<String> => "Configuration file of KES.",
+        from_token_file: Option<String> =>
+            "File with a token for the vault of KES, instead of the login in the configuration.",
+        dry_run: bool => "Read and compare the keys, but copy none.",
+        transit: MountFlags,
     }
-    let source = Source::open(invocation).map_err(|why| fail(invocation, &why))?;
-    let (session, mount) = transit_mount(invocation)?;
-    let target = Target { session, mount, dry_run: invocation.flags.bool("dry-run") };
-    let names = source.select(&invocation.args).map_err(|why| {
-        fail(invocation, &why);
-        2
-    })?;
+}
+
+/// Runs `kes migrate`.
+pub fn run(invocation: &mut Invocation<'_, '_>, flags: &MigrateFlags) -> Outcome {
+    if invocation.request_mode != RequestMode::Send || invocation.format != Format::Table {
+        return Err(fail("this command has no -output-curl-string, -output-policy or -format"));
+    }
+    let source = Source::open(invocation, flags).map_err(fail)?;
+    let (session, mount) = transit_mount(invocation, &flags.transit)?;
+    let target = Target { session, mount, dry_run: flags.dry_run };
+    let names = source.select(&invocation.args).map_err(|why| fail(why).with_code(2))?;
 
     let mut done = 0;
     for name in &names {
@@ -92,21 +100,21 @@ pub fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
     let (all, mount) = (names.len(), &target.mount);
     if done < all {
         let missing = all - done;
-        invocation.ui.error(&format!(
+        return Err(Error::new(format!(
             "\nNot copied: {missing} of {all} keys. Keep KES and its key store. Remove the causes, and run \
              this command again."
-        ));
-        return Err(2);
+        ))
+        .with_code(2));
     }
-    Ok(invocation.success(&match target.dry_run {
+    invocation.success(&match target.dry_run {
         true => format!("\nDry run: nothing was changed. Keys that are ready for {mount}/: {all}."),
         false => format!("\nSuccess! Keys that are equal in KES and in {mount}/: {all}."),
-    }))
+    })
 }
 
 impl Source {
-    fn open(invocation: &Invocation<'_, '_>) -> Result<Self, String> {
-        let path = invocation.flags.text("from").ok_or("name the configuration file of KES with -from")?;
+    fn open(invocation: &Invocation<'_, '_>, flags: &MigrateFlags) -> Result<Self, String> {
+        let path = flags.from.as_deref().ok_or("name the configuration file of KES with -from")?;
         let variables = |name: &str| invocation.environment.variable(name).map(str::to_owned);
         let in_file = |why: String| format!("{path}: {why}");
         let mut file = KesFile::read(Path::new(path), &variables).map_err(in_file)?;
@@ -114,7 +122,7 @@ impl Source {
             KeyStoreConfig::Directory(directory) => return Ok(Self::Directory(directory)),
             KeyStoreConfig::Vault(config) => config,
         };
-        let login = match invocation.flags.text("from-token-file") {
+        let login = match flags.from_token_file.as_deref() {
             Some(path) => {
                 let token = fs::read_to_string(path).map_err(|error| format!("{path}: {error}"))?;
                 VaultLogin::Token(SecretString::new(Zeroizing::new(token).trim().to_owned()))

@@ -7,26 +7,42 @@ use std::{
 
 use serde_json::Value;
 
-use super::{client::KesClient, fail, text};
+use super::{
+    COLOR, JSON,
+    client::{ClientFlags, KesClient},
+    fail, text,
+};
 use crate::{
-    cli::{Invocation, Outcome},
+    cli::{GoDuration, Invocation, Outcome, flags},
     logical::time::go_duration,
 };
 
+flags! {
+    /// Flags of `kes status`.
+    pub struct StatusFlags {
+        short: bool => "Print only the address.",
+        s: bool => "Short for -short.",
+        api: bool => "List the routes of the server.",
+        json: bool => JSON,
+        color: Option<String> => COLOR,
+        client: ClientFlags,
+    }
+}
+
 /// Runs `kes status`.
-pub fn status(invocation: &mut Invocation<'_, '_>) -> Outcome {
+pub fn status(invocation: &mut Invocation<'_, '_>, flags: &StatusFlags) -> Outcome {
     invocation.expect_args(0)?;
-    let client = KesClient::open(invocation)?;
+    let client = KesClient::open(invocation, &flags.client)?;
     let started = Instant::now();
-    let status = client.call("GET", "/v1/status", "", None).map_err(|why| fail(invocation, &why))?;
+    let status = client.call("GET", "/v1/status", "", None).map_err(fail)?;
     let latency = started.elapsed();
-    let routes = invocation.flags.bool("api").then(|| client.call("GET", "/v1/api", "", None));
-    let routes = routes.transpose().map_err(|why| fail(invocation, &why))?;
-    if prints_json(invocation) {
+    let routes = flags.api.then(|| client.call("GET", "/v1/api", "", None));
+    let routes = routes.transpose().map_err(fail)?;
+    if flags.json || !invocation.ui.prints_to_terminal() {
         invocation.ui.output(&routes.as_ref().unwrap_or(&status).to_string());
     } else {
         let mut lines = vec![format!("● {}", client.server())];
-        if !invocation.flags.bool("short") && !invocation.flags.bool("s") {
+        if !flags.short && !flags.s {
             let rows = [
                 ("Version", text(&status, "version").to_owned()),
                 ("Uptime", go_duration(status["uptime"].as_i64().unwrap_or_default())),
@@ -47,21 +63,31 @@ pub fn status(invocation: &mut Invocation<'_, '_>) -> Outcome {
         invocation.ui.output(&lines.join("\n"));
     }
     if status["keystore_unreachable"] == true || status["keystore_unavailable"] == true {
-        return Err(fail(invocation, "the server runs, but it cannot reach its keys; see its log"));
+        return Err(fail("the server runs, but it cannot reach its keys; see its log"));
     }
-    Ok(0)
+    Ok(())
+}
+
+flags! {
+    /// Flags of `kes log`.
+    pub struct LogFlags {
+        audit: bool => "Follow the audit log. This is the default.",
+        error: bool => "Follow the error log.",
+        json: bool => JSON,
+        client: ClientFlags,
+    }
 }
 
 /// Runs `kes log`.
-pub fn log(invocation: &mut Invocation<'_, '_>) -> Outcome {
+pub fn log(invocation: &mut Invocation<'_, '_>, flags: &LogFlags) -> Outcome {
     invocation.expect_args(0)?;
-    let errors = invocation.flags.bool("error");
-    if errors && invocation.flags.bool("audit") {
-        return Err(fail(invocation, "use only one of -audit and -error"));
+    let errors = flags.error;
+    if errors && flags.audit {
+        return Err(fail("use only one of -audit and -error"));
     }
-    let as_json = prints_json(invocation);
+    let as_json = flags.json || !invocation.ui.prints_to_terminal();
     // A quiet server sends nothing for any length of time.
-    let client = KesClient::with_timeout(invocation, Duration::MAX)?;
+    let client = KesClient::with_timeout(invocation, &flags.client, Duration::MAX)?;
     let followed = client.follow(if errors { "/v1/log/error" } else { "/v1/log/audit" }, |line| {
         let event: Value = serde_json::from_str(line).unwrap_or_default();
         invocation.ui.output(&match (as_json, errors) {
@@ -71,7 +97,7 @@ pub fn log(invocation: &mut Invocation<'_, '_>) -> Outcome {
         });
         !invocation.ui.output_has_failed()
     });
-    followed.map(|()| 0).map_err(|why| fail(invocation, &format!("failed to follow the log: {why}")))
+    followed.map_err(|why| fail(format!("failed to follow the log: {why}")))
 }
 
 /// Formats an audit event. A client chooses the path, so its control characters are escaped.
@@ -87,13 +113,21 @@ fn audit_row(event: &Value) -> String {
     )
 }
 
+flags! {
+    /// Flags of `kes metric`.
+    pub struct MetricFlags {
+        rate: Option<GoDuration> => "Time between two lines; 5s by default.",
+        client: ClientFlags,
+    }
+}
+
 /// Runs `kes metric`.
-pub fn metric(invocation: &mut Invocation<'_, '_>) -> Outcome {
+pub fn metric(invocation: &mut Invocation<'_, '_>, flags: &MetricFlags) -> Outcome {
     const COLUMNS: [&str; 4] = ["success", "error", "failure", "active"];
     invocation.expect_args(0)?;
-    let rate = invocation.flags.duration("rate").filter(|rate| !rate.is_zero());
-    let client = KesClient::open(invocation)?;
-    let as_json = prints_json(invocation);
+    let rate = flags.rate.and_then(GoDuration::unsigned).filter(|rate| !rate.is_zero());
+    let client = KesClient::open(invocation, &flags.client)?;
+    let as_json = !invocation.ui.prints_to_terminal();
     if !as_json {
         invocation
             .ui
@@ -101,14 +135,13 @@ pub fn metric(invocation: &mut Invocation<'_, '_>) -> Outcome {
     }
     loop {
         let response = client.send("GET", "/v1/metrics", None);
-        let response =
-            response.map_err(|why| fail(invocation, &format!("failed to fetch metrics: {why}")))?;
+        let response = response.map_err(|why| fail(format!("failed to fetch metrics: {why}")))?;
         let metrics = parse_metrics(&String::from_utf8_lossy(&response.body));
         let count = |name| metrics[format!("kes_http_request_{name}")].as_u64().unwrap_or_default();
         let row = COLUMNS.map(|name| format!("{:>12}", count(name))).concat();
         invocation.ui.output(&if as_json { metrics.to_string() } else { row });
         if invocation.ui.output_has_failed() {
-            return Ok(0);
+            return Ok(());
         }
         std::thread::sleep(rate.unwrap_or(Duration::from_secs(5)));
     }
@@ -140,8 +173,4 @@ fn parse_metrics(text: &str) -> Value {
     let mut metrics = Value::from_iter(sums);
     metrics["kes_http_response_time"] = Value::from_iter(buckets);
     metrics
-}
-
-fn prints_json(invocation: &Invocation<'_, '_>) -> bool {
-    invocation.flags.bool("json") || !invocation.ui.prints_to_terminal()
 }

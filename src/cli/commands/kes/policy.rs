@@ -5,12 +5,14 @@ use std::path::Path;
 use serde_json::{Value, json};
 
 use super::{
-    COLOR, JSON, KES_COMMAND, MOUNT, VAULT_COMMAND, arguments,
-    client::{KesClient, client_flags},
+    InfoFlags, JSON, KES_COMMAND, MountFlags, VAULT_COMMAND, arguments,
+    client::{ClientFlags, KesClient},
     created_at, fail, list, print_info, text, transit_mount,
 };
 use crate::{
-    cli::{Command, Flag, Invocation, Kind, Outcome, RequestError, session::Session},
+    cli::{
+        Command, Context, Error, Invocation, Outcome, RequestError, WithFlags, exit, flags, session::Session,
+    },
     policy::kes::is_valid_name,
     server::kes::{AccessRules, KesFile, is_identity},
 };
@@ -29,8 +31,7 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "Lists policies",
         arguments: "[options] [PREFIX]",
         about: "Lists the policies whose names start with PREFIX.",
-        flags: client_flags![JSON, COLOR],
-        run: Some(|invocation| list(invocation, "Policy", "names")),
+        run: Some(&WithFlags(|invocation, flags| list(invocation, flags, "Policy", "names"))),
         ..KES_COMMAND
     },
     Command {
@@ -38,8 +39,7 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "Describes a policy",
         arguments: "[options] NAME",
         about: "Prints when and by whom a policy was created.",
-        flags: client_flags![JSON, COLOR],
-        run: Some(info),
+        run: Some(&WithFlags(info)),
         ..KES_COMMAND
     },
     Command {
@@ -47,8 +47,7 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "Prints the rules of a policy",
         arguments: "[options] NAME",
         about: "Prints the paths that a policy allows and denies.",
-        flags: client_flags![JSON],
-        run: Some(show),
+        run: Some(&WithFlags(show)),
         ..KES_COMMAND
     },
     Command {
@@ -58,12 +57,7 @@ pub const COMMANDS: &[Command] = &[
         about: "Creates or replaces a policy. A pattern is a path of the KES API. A final * matches any \
                 rest. A path is allowed if it matches an -allow and no -deny.\n\n    $ {program} kes policy \
                 create app -allow='/v1/key/generate/app-*' -allow='/v1/key/decrypt/app-*'",
-        flags: &[
-            Flag::new("allow", Kind::List, "Pattern of allowed paths; can be given more than once."),
-            Flag::new("deny", Kind::List, "Pattern of denied paths; can be given more than once."),
-            MOUNT,
-        ],
-        run: Some(create),
+        run: Some(&WithFlags(create)),
         ..VAULT_COMMAND
     },
     Command {
@@ -72,8 +66,7 @@ pub const COMMANDS: &[Command] = &[
         arguments: "[options] NAME IDENTITY...",
         about: "Assigns a policy to identities. An identity has one policy, so it loses its previous one.\n\n    \
                 $ {program} kes policy assign app $({program} kes identity of app.crt)",
-        flags: &[MOUNT],
-        run: Some(assign),
+        run: Some(&WithFlags(assign)),
         ..VAULT_COMMAND
     },
     Command {
@@ -81,8 +74,7 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "Deletes policies of a cluster",
         arguments: "[options] NAME...",
         about: "Deletes policies. Their identities lose all access.",
-        flags: &[MOUNT],
-        run: Some(|invocation| remove(invocation, "policies", "policy")),
+        run: Some(&WithFlags(|invocation, flags| remove(invocation, flags, "policies", "policy"))),
         ..VAULT_COMMAND
     },
     Command {
@@ -93,42 +85,39 @@ pub const COMMANDS: &[Command] = &[
                 $ {program} kes policy import kes-config.yaml\n\nThe command changes nothing if the file \
                 has a restriction that the import cannot enforce, or if the cluster has other rules for \
                 one of its policies or identities, or if a pattern reaches keys that are not from KES. You can repeat it.",
-        flags: &[
-            Flag::new("ignore-unenforced", Kind::Bool, "Import despite restrictions that are not enforced."),
-            Flag::new(
-                "allow-other-keys",
-                Kind::Bool,
-                "Import although a pattern reaches keys that are not from KES.",
-            ),
-            Flag::new("force", Kind::Bool, "Replace policies and identities that differ from the file."),
-            MOUNT,
-        ],
-        run: Some(import),
+        run: Some(&WithFlags(import)),
         ..VAULT_COMMAND
     },
 ];
 
-fn fetch(invocation: &mut Invocation<'_, '_>, route: &str) -> Result<Value, i32> {
+fn fetch(invocation: &mut Invocation<'_, '_>, flags: &ClientFlags, route: &str) -> Outcome<Value> {
     let name = arguments(invocation, 1, 1)?.remove(0);
-    let policy = KesClient::open(invocation)?.call("GET", route, &name, None);
-    policy.map_err(|why| fail(invocation, &format!("failed to read policy {name:?}: {why}")))
+    let policy = KesClient::open(invocation, flags)?.call("GET", route, &name, None);
+    policy.map_err(|why| fail(format!("failed to read policy {name:?}: {why}")))
 }
 
-fn info(invocation: &mut Invocation<'_, '_>) -> Outcome {
-    let policy = fetch(invocation, "/v1/policy/describe/")?;
+fn info(invocation: &mut Invocation<'_, '_>, flags: &InfoFlags) -> Outcome {
+    let policy = fetch(invocation, &flags.client, "/v1/policy/describe/")?;
     let date = created_at(&policy);
     let rows =
         [("Name", text(&policy, "name")), ("Date", &date), ("Created by", text(&policy, "created_by"))];
-    print_info(invocation, &policy, &rows)
+    print_info(invocation, flags.json, &policy, &rows)
 }
 
-fn show(invocation: &mut Invocation<'_, '_>) -> Outcome {
-    let policy = fetch(invocation, "/v1/policy/read/")?;
+flags! {
+    struct ShowFlags {
+        json: bool => JSON,
+        client: ClientFlags,
+    }
+}
+
+fn show(invocation: &mut Invocation<'_, '_>, flags: &ShowFlags) -> Outcome {
+    let policy = fetch(invocation, &flags.client, "/v1/policy/read/")?;
     if !invocation.ui.prints_to_terminal() {
         invocation.ui.output(&policy.to_string());
-        return Ok(0);
+        return Ok(());
     }
-    print_info(invocation, &policy, &rule_rows(&policy))
+    print_info(invocation, flags.json, &policy, &rule_rows(&policy))
 }
 
 /// Returns a row for each pattern in a response of the KES API.
@@ -139,93 +128,106 @@ pub(super) fn rule_rows(policy: &Value) -> Vec<(&'static str, &str)> {
     patterns("Allow", "allow").chain(patterns("Deny", "deny")).collect()
 }
 
-fn create(invocation: &mut Invocation<'_, '_>) -> Outcome {
-    let name = names(invocation, 1, 1)?.remove(0);
-    if !invocation.flags.has("allow") {
-        return Err(fail(invocation, "name the allowed paths with -allow"));
+flags! {
+    struct CreateFlags {
+        allow: Vec<String> => "Pattern of allowed paths; can be given more than once.",
+        deny: Vec<String> => "Pattern of denied paths; can be given more than once.",
+        transit: MountFlags,
     }
-    let body = json!({ "allow": invocation.flags.list("allow"), "deny": invocation.flags.list("deny") });
-    let (session, mount) = transit_mount(invocation)?;
-    write(invocation, &session, &format!("{mount}/kes/policies/{name}"), &body)?;
-    Ok(invocation.success(&format!("Success! Wrote the KES policy: {name}")))
 }
 
-fn assign(invocation: &mut Invocation<'_, '_>) -> Outcome {
+fn create(invocation: &mut Invocation<'_, '_>, flags: &CreateFlags) -> Outcome {
+    let name = names(invocation, 1, 1)?.remove(0);
+    if flags.allow.is_empty() {
+        return Err(fail("name the allowed paths with -allow"));
+    }
+    let body = json!({ "allow": flags.allow, "deny": flags.deny });
+    let (session, mount) = transit_mount(invocation, &flags.transit)?;
+    write(&session, &format!("{mount}/kes/policies/{name}"), &body)?;
+    invocation.success(&format!("Success! Wrote the KES policy: {name}"))
+}
+
+fn assign(invocation: &mut Invocation<'_, '_>, flags: &MountFlags) -> Outcome {
     let mut identities = names(invocation, 2, usize::MAX)?;
     let policy = identities.remove(0);
     if !identities.iter().all(|identity| is_identity(identity)) {
-        return Err(fail(invocation, "an identity is 64 hex digits; `kes identity of` prints it"));
+        return Err(fail("an identity is 64 hex digits; `kes identity of` prints it"));
     }
-    let (session, mount) = transit_mount(invocation)?;
+    let (session, mount) = transit_mount(invocation, flags)?;
     for identity in identities {
-        write(
-            invocation,
-            &session,
-            &format!("{mount}/kes/identities/{identity}"),
-            &json!({ "policy": policy }),
-        )?;
-        invocation.success(&format!("Success! Assigned the KES policy {policy} to: {identity}"));
+        write(&session, &format!("{mount}/kes/identities/{identity}"), &json!({ "policy": policy }))?;
+        invocation.success(&format!("Success! Assigned the KES policy {policy} to: {identity}"))?;
     }
-    Ok(0)
+    Ok(())
 }
 
 /// Runs `policy rm` or `identity rm`. A missing name is an error, because a typo revokes nothing.
-pub(super) fn remove(invocation: &mut Invocation<'_, '_>, folder: &str, noun: &str) -> Outcome {
+pub(super) fn remove(
+    invocation: &mut Invocation<'_, '_>,
+    flags: &MountFlags,
+    folder: &str,
+    noun: &str,
+) -> Outcome {
     let names = names(invocation, 1, usize::MAX)?;
-    let (session, mount) = transit_mount(invocation)?;
+    let (session, mount) = transit_mount(invocation, flags)?;
     let mut code = 0;
     for name in names {
         let path = format!("{mount}/kes/{folder}/{name}");
-        if read(invocation, &session, &path)?.is_none() {
-            invocation.ui.error(&format!("The KES {noun} {name} does not exist in {mount}/"));
-            code = 2;
+        if read(&session, &path)?.is_none() {
+            let error = Error::new(format!("The KES {noun} {name} does not exist in {mount}/")).with_code(2);
+            code = invocation.report(Err(error));
             continue;
         }
-        let deleted = session.delete(&path, &[]);
-        deleted.map_err(|error| invocation.report_api_error(&format!("Error deleting {path}"), &error))?;
-        invocation.success(&format!("Success! Deleted the KES {noun}: {name}"));
+        session.delete(&path, &[]).context(&format!("Error deleting {path}"))?;
+        invocation.success(&format!("Success! Deleted the KES {noun}: {name}"))?;
     }
-    Ok(code)
+    exit(code)
 }
 
 /// Returns the arguments, which become parts of paths. Errors omit them: one may be an API key.
-fn names(invocation: &mut Invocation<'_, '_>, least: usize, most: usize) -> Result<Vec<String>, i32> {
+fn names(invocation: &mut Invocation<'_, '_>, least: usize, most: usize) -> Outcome<Vec<String>> {
     let names = arguments(invocation, least, most)?;
     match names.iter().position(|name| !is_valid_name(name)) {
-        Some(at) => {
-            Err(fail(invocation, &format!("argument {} is not a policy name or an identity", at + 1)))
-        }
+        Some(at) => Err(fail(format!("argument {} is not a policy name or an identity", at + 1))),
         None => Ok(names),
     }
 }
 
-fn import(invocation: &mut Invocation<'_, '_>) -> Outcome {
+flags! {
+    struct ImportFlags {
+        ignore_unenforced: bool => "Import despite restrictions that are not enforced.",
+        allow_other_keys: bool => "Import although a pattern reaches keys that are not from KES.",
+        force: bool => "Replace policies and identities that differ from the file.",
+        transit: MountFlags,
+    }
+}
+
+fn import(invocation: &mut Invocation<'_, '_>, flags: &ImportFlags) -> Outcome {
     let path = arguments(invocation, 1, 1)?.remove(0);
     let environment = invocation.environment;
     let variables = |name: &str| environment.variable(name).map(str::to_owned);
     let (rules, unenforced) = KesFile::read(Path::new(&path), &variables)
         .and_then(read_rules)
-        .map_err(|why| fail(invocation, &format!("{path}: {why}")))?;
+        .map_err(|why| fail(format!("{path}: {why}")))?;
     for warning in rules.warnings.iter().chain(&unenforced) {
         invocation.ui.warn(&format!("WARNING! {warning}"));
     }
-    if !unenforced.is_empty() && !invocation.flags.bool("ignore-unenforced") {
+    if !unenforced.is_empty() && !flags.ignore_unenforced {
         let text = "nothing was imported. Deal with the settings above, then add -ignore-unenforced";
-        return Err(fail(invocation, text));
+        return Err(fail(text));
     }
 
-    let (session, mount) = transit_mount(invocation)?;
-    if !invocation.flags.bool("allow-other-keys") {
-        let reached = other_keys_reached(&session, &mount, &rules).map_err(|error| {
-            invocation.report_api_error(&format!("Error reading the keys of {mount}/"), &error)
-        })?;
+    let (session, mount) = transit_mount(invocation, &flags.transit)?;
+    if !flags.allow_other_keys {
+        let reached = other_keys_reached(&session, &mount, &rules)
+            .context(&format!("Error reading the keys of {mount}/"))?;
         if !reached.is_empty() {
             let text = format!(
                 "nothing was imported: these keys of {mount}/ are not from KES, and the policies reach them: {}. Use \
                  a mount of its own for KES (-mount), or add -allow-other-keys",
                 reached.join(", ")
             );
-            return Err(fail(invocation, &text));
+            return Err(fail(text));
         }
     }
     let policies = rules.policies.iter().map(|(name, policy)| {
@@ -236,31 +238,31 @@ fn import(invocation: &mut Invocation<'_, '_>) -> Outcome {
         identities.map(|(id, policy)| (format!("{mount}/kes/identities/{id}"), json!({ "policy": policy })));
     let mut changes = Vec::new();
     for (path, body) in policies.chain(identities) {
-        match read(invocation, &session, &path)? {
+        match read(&session, &path)? {
             Some(present) if has_fields(&present, &body) => {}
-            Some(_) if !invocation.flags.bool("force") => {
+            Some(_) if !flags.force => {
                 let text = format!("nothing was imported: {path} differs from the file. -force replaces it");
-                return Err(fail(invocation, &text));
+                return Err(fail(text));
             }
             _ => changes.push((path, body)),
         }
     }
     for (path, body) in &changes {
-        write(invocation, &session, path, body)?;
+        write(&session, path, body)?;
     }
 
     let (policies, identities, written) = (rules.policies.len(), rules.identities.len(), changes.len());
     invocation.success(&format!(
         "Success! The mount {mount}/ has the file's policies ({policies}) and identities ({identities}). \
          Written now: {written}."
-    ));
+    ))?;
     if let Some(admin) = rules.admin {
         invocation.success(&format!(
             "\nThe admin is a setting of each node. To keep it, add this to the listener \"kes\":\n\n    \
              admin_identity = \"{admin}\""
-        ));
+        ))?;
     }
-    Ok(0)
+    Ok(())
 }
 
 /// Returns the keys of a mount that are not from KES, and that a policy of the file can use.
@@ -326,19 +328,11 @@ fn has_fields(object: &Value, expected: &Value) -> bool {
     expected.as_object().into_iter().flatten().all(|(name, value)| object[name] == *value)
 }
 
-fn read(invocation: &mut Invocation<'_, '_>, session: &Session, path: &str) -> Result<Option<Value>, i32> {
-    let found = session.preread(path, &[]);
-    let found =
-        found.map_err(|error| invocation.report_api_error(&format!("Error reading {path}"), &error))?;
+fn read(session: &Session, path: &str) -> Outcome<Option<Value>> {
+    let found = session.preread(path, &[]).context(&format!("Error reading {path}"))?;
     Ok(found.and_then(|found| found.data).map(Value::from))
 }
 
-fn write(
-    invocation: &mut Invocation<'_, '_>,
-    session: &Session,
-    path: &str,
-    body: &Value,
-) -> Result<(), i32> {
-    let written = session.send("POST", path, Some(body));
-    written.map(drop).map_err(|error| invocation.report_api_error(&format!("Error writing {path}"), &error))
+fn write(session: &Session, path: &str, body: &Value) -> Outcome {
+    session.send("POST", path, Some(body)).map(drop).context(&format!("Error writing {path}"))
 }

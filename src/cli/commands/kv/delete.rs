@@ -3,20 +3,28 @@
 use serde_json::json;
 
 use super::{super::logical::print_deleted, mount::SecretLocation};
-use crate::cli::{Invocation, Outcome};
+use crate::cli::{CommaList, Context, FIELD, Invocation, Outcome, flags};
 
-pub fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
+flags! {
+    /// Flags of `kv delete`.
+    pub struct DeleteFlags {
+        field: Option<String> => FIELD,
+        mount: Option<String> => super::MOUNT,
+        versions: Option<CommaList> => super::VERSIONS,
+    }
+}
+
+pub fn run(invocation: &mut Invocation<'_, '_>, flags: &DeleteFlags) -> Outcome {
     invocation.expect_args(1)?;
     let session = invocation.session()?;
-    let location = SecretLocation::resolve(invocation, &session)?;
+    let location = SecretLocation::resolve(invocation, &session, flags.mount.as_deref())?;
     let path = location.path("data");
-    let versions = json!({"versions": invocation.flags.list("versions")});
-    let response = if location.versioned && invocation.flags.has("versions") {
+    let versions = json!({"versions": flags.versions});
+    let response = if location.versioned && flags.versions.is_some() {
         session.send("PUT", &location.path("delete"), Some(&versions))
     } else {
         session.delete(&path, &[])
     };
-    let response =
-        response.map_err(|error| invocation.report_api_error(&format!("Error deleting {path}"), &error))?;
-    Ok(print_deleted(invocation, response, &path))
+    let response = response.context(&format!("Error deleting {path}"))?;
+    print_deleted(invocation, response, &path, flags.field.as_deref())
 }

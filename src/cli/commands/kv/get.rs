@@ -3,29 +3,36 @@
 use serde_json::{Map, Value};
 
 use super::{super::logical::no_value, mount::SecretLocation, put::print_path};
-use crate::cli::{Format, Invocation, Outcome, Secret, output};
+use crate::cli::{Context, Error, FIELD, Format, Invocation, Outcome, Secret, flags, output};
 
-pub fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
+flags! {
+    /// Flags of `kv get`.
+    pub struct GetFlags {
+        field: Option<String> => FIELD,
+        mount: Option<String> => super::MOUNT,
+        version: Option<i64> => "Number of the version.",
+    }
+}
+
+pub fn run(invocation: &mut Invocation<'_, '_>, flags: &GetFlags) -> Outcome {
     invocation.expect_args(1)?;
     let session = invocation.session()?;
-    let location = SecretLocation::resolve(invocation, &session)?;
+    let location = SecretLocation::resolve(invocation, &session, flags.mount.as_deref())?;
     let path = location.path("data");
-    let version = invocation.flags.int("version").filter(|version| *version > 0 && location.versioned);
+    let version = flags.version.filter(|version| *version > 0 && location.versioned);
     let version = version.map(|version| version.to_string());
     let query: Vec<_> = version.iter().map(|version| ("version", version.as_str())).collect();
-    let response = session.read(&path, &query);
-    let response =
-        response.map_err(|error| invocation.report_api_error(&format!("Error reading {path}"), &error))?;
-    let Some(secret) = response else { return Err(no_value(invocation, &path)) };
-    if let Some(field) = invocation.flags.text("field").map(str::to_owned) {
-        return print_field(invocation, &secret, &field, location.versioned, &path);
+    let response = session.read(&path, &query).context(&format!("Error reading {path}"))?;
+    let Some(secret) = response else { return Err(no_value(&path)) };
+    if let Some(field) = flags.field.as_deref() {
+        return print_field(invocation, &secret, field, location.versioned, &path);
     }
     if invocation.format != Format::Table || secret.is_wrapped() {
-        return Ok(invocation.print(secret));
+        return invocation.print(secret);
     }
     secret.print_warnings(invocation.ui);
     print_table(invocation, secret.data.unwrap_or_default(), location.versioned, &path);
-    Ok(0)
+    Ok(())
 }
 
 fn print_field(
@@ -37,16 +44,15 @@ fn print_field(
 ) -> Outcome {
     let (ui, format) = invocation.printer();
     if !versioned {
-        return Ok(output::print_field(ui, format, field, secret.field(field).as_ref()));
+        return output::print_field(ui, format, field, secret.field(field).as_ref());
     }
     let Some(Value::Object(data)) = secret.data.as_ref().and_then(|data| data.get("data")) else {
-        ui.error(&format!("No data found at {path}"));
-        return Err(2);
+        return Err(Error::new(format!("No data found at {path}")).with_code(2));
     };
     // The field "data" is the whole secret, unless the secret has a key with this name.
     let whole = Value::Object(data.clone());
     let value = data.get(field).or_else(|| (field == "data").then_some(&whole));
-    Ok(output::print_field(ui, format, field, value))
+    output::print_field(ui, format, field, value)
 }
 
 fn print_table(

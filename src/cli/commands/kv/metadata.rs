@@ -1,38 +1,46 @@
 //! `kv metadata get`, `put`, `patch` and `delete`.
 
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 
 use super::{
     super::logical::{no_value, print_or_field},
     mount::SecretLocation,
     put::print_path,
 };
-use crate::cli::{Format, Invocation, Outcome, RequestError, Secret, Session, output};
+use crate::cli::{
+    Context, Error, FIELD, Format, GoDuration, Invocation, Outcome, RequestError, Secret, Session, data,
+    flags, output,
+};
 
-fn open(invocation: &mut Invocation<'_, '_>) -> Result<(Session, String), i32> {
+fn open(invocation: &mut Invocation<'_, '_>, mount: Option<&str>) -> Outcome<(Session, String)> {
     invocation.expect_args(1)?;
     let session = invocation.session()?;
-    let location = SecretLocation::resolve(invocation, &session)?;
+    let location = SecretLocation::resolve(invocation, &session, mount)?;
     if !location.versioned {
-        return Err(invocation.fail("Metadata not supported on KV Version 1"));
+        return Err(Error::new("Metadata not supported on KV Version 1"));
     }
     Ok((session, location.path("metadata")))
 }
 
-pub fn get(invocation: &mut Invocation<'_, '_>) -> Outcome {
-    let (session, path) = open(invocation)?;
-    let response = session.read(&path, &[]);
-    let response =
-        response.map_err(|error| invocation.report_api_error(&format!("Error reading {path}"), &error))?;
-    let Some(secret) = response else { return Err(no_value(invocation, &path)) };
-    let as_table =
-        invocation.format == Format::Table && !secret.is_wrapped() && !invocation.flags.has("field");
+flags! {
+    /// Flags of `kv metadata get`.
+    pub struct GetFlags {
+        field: Option<String> => FIELD,
+        mount: Option<String> => super::MOUNT,
+    }
+}
+
+pub fn get(invocation: &mut Invocation<'_, '_>, flags: &GetFlags) -> Outcome {
+    let (session, path) = open(invocation, flags.mount.as_deref())?;
+    let response = session.read(&path, &[]).context(&format!("Error reading {path}"))?;
+    let Some(secret) = response else { return Err(no_value(&path)) };
+    let as_table = invocation.format == Format::Table && !secret.is_wrapped() && flags.field.is_none();
     if !as_table {
-        return Ok(print_or_field(invocation, secret));
+        return print_or_field(invocation, secret, flags.field.as_deref());
     }
     secret.print_warnings(invocation.ui);
     print_table(invocation, secret.data.unwrap_or_default(), &path);
-    Ok(0)
+    Ok(())
 }
 
 fn print_table(invocation: &mut Invocation<'_, '_>, mut metadata: Map<String, Value>, path: &str) {
@@ -59,10 +67,22 @@ fn print_table(invocation: &mut Invocation<'_, '_>, mut metadata: Map<String, Va
     }
 }
 
-pub fn put(invocation: &mut Invocation<'_, '_>) -> Outcome {
-    let (session, path) = open(invocation)?;
-    let mut body = limits(invocation);
-    let custom_metadata: Map<String, Value> = custom_metadata(invocation).collect();
+flags! {
+    /// Flags of `kv metadata put`.
+    pub struct PutFlags {
+        mount: Option<String> => super::MOUNT,
+        cas_required: Option<bool> => "Refuse writes without -cas.",
+        max_versions: Option<i64> => "Number of versions to keep; 0 uses the setting of the engine.",
+        delete_version_after: Option<GoDuration> =>
+            "Time after which a version is deleted; 0s uses the setting of the engine.",
+        custom_metadata: Vec<(String, String)> => "Custom metadata, key=value; can be given more than once.",
+    }
+}
+
+pub fn put(invocation: &mut Invocation<'_, '_>, flags: &PutFlags) -> Outcome {
+    let (session, path) = open(invocation, flags.mount.as_deref())?;
+    let mut body = limits(flags);
+    let custom_metadata = data::object(&flags.custom_metadata);
     if !custom_metadata.is_empty() {
         body.insert("custom_metadata".to_owned(), custom_metadata.into());
     }
@@ -70,37 +90,33 @@ pub fn put(invocation: &mut Invocation<'_, '_>) -> Outcome {
     written(invocation, response, &path)
 }
 
-pub fn patch(invocation: &mut Invocation<'_, '_>) -> Outcome {
-    let (session, path) = open(invocation)?;
-    let mut body = limits(invocation);
-    let removed = invocation.flags.list("remove-custom-metadata");
+flags! {
+    /// Flags of `kv metadata patch`.
+    pub struct PatchFlags {
+        put: PutFlags,
+        remove_custom_metadata: Vec<String> =>
+            "Key of the custom metadata to remove; can be given more than once.",
+    }
+}
+
+pub fn patch(invocation: &mut Invocation<'_, '_>, flags: &PatchFlags) -> Outcome {
+    let (session, path) = open(invocation, flags.put.mount.as_deref())?;
+    let mut body = limits(&flags.put);
+    let mut custom_metadata = data::object(&flags.put.custom_metadata);
     // In a JSON merge patch, null removes a field.
-    let removed = removed.into_iter().map(|key| (key.to_owned(), Value::Null));
-    let custom_metadata: Map<String, Value> = custom_metadata(invocation).chain(removed).collect();
+    custom_metadata.extend(flags.remove_custom_metadata.iter().map(|key| (key.clone(), Value::Null)));
     body.insert("custom_metadata".to_owned(), custom_metadata.into());
     let response = session.merge_patch(&path, &Value::Object(body));
     written(invocation, response, &path)
 }
 
 /// Returns the limits among the flags, such as `-max-versions`.
-fn limits(invocation: &Invocation<'_, '_>) -> Map<String, Value> {
-    let flags = &invocation.flags;
-    let mut body = Map::new();
-    if let Some(versions) = flags.int("max-versions").filter(|versions| *versions >= 0) {
-        body.insert("max_versions".to_owned(), versions.into());
-    }
-    if flags.has("cas-required") {
-        body.insert("cas_required".to_owned(), flags.bool("cas-required").into());
-    }
-    if let Some(life) = flags.go_duration("delete-version-after").filter(|life| life.0 >= 0) {
-        body.insert("delete_version_after".to_owned(), life.to_string().into());
-    }
-    body
-}
-
-fn custom_metadata(invocation: &Invocation<'_, '_>) -> impl Iterator<Item = (String, Value)> {
-    let pairs = invocation.flags.pairs("custom-metadata").into_iter();
-    pairs.map(|(key, value)| (key.to_owned(), value.into()))
+fn limits(flags: &PutFlags) -> Map<String, Value> {
+    data::given(json!({
+        "max_versions": flags.max_versions.filter(|versions| *versions >= 0),
+        "cas_required": flags.cas_required,
+        "delete_version_after": flags.delete_version_after.filter(|life| life.0 >= 0),
+    }))
 }
 
 fn written(
@@ -108,22 +124,26 @@ fn written(
     response: Result<Option<Secret>, RequestError>,
     path: &str,
 ) -> Outcome {
-    let response = response
-        .map_err(|error| invocation.report_api_error(&format!("Error writing data to {path}"), &error))?;
+    let response = response.context(&format!("Error writing data to {path}"))?;
     match response {
-        None => Ok(invocation.success(&format!("Success! Data written to: {path}"))),
+        None => invocation.success(&format!("Success! Data written to: {path}")),
         Some(secret) if secret.data.is_none() && !secret.is_wrapped() => {
             secret.print_warnings(invocation.ui);
-            Ok(invocation.success(&format!("Success! Data written to: {path}")))
+            invocation.success(&format!("Success! Data written to: {path}"))
         }
-        Some(secret) => Ok(invocation.print(secret)),
+        Some(secret) => invocation.print(secret),
     }
 }
 
-pub fn delete(invocation: &mut Invocation<'_, '_>) -> Outcome {
-    let (session, path) = open(invocation)?;
-    let response = session.delete(&path, &[]);
-    let response =
-        response.map_err(|error| invocation.report_api_error(&format!("Error deleting {path}"), &error))?;
-    Ok(invocation.print_or_success(response, &format!("Success! Data deleted (if it existed) at: {path}")))
+flags! {
+    /// Flags of `kv metadata delete`.
+    pub struct DeleteFlags {
+        mount: Option<String> => super::MOUNT,
+    }
+}
+
+pub fn delete(invocation: &mut Invocation<'_, '_>, flags: &DeleteFlags) -> Outcome {
+    let (session, path) = open(invocation, flags.mount.as_deref())?;
+    let response = session.delete(&path, &[]).context(&format!("Error deleting {path}"))?;
+    invocation.print_or_success(response, &format!("Success! Data deleted (if it existed) at: {path}"))
 }

@@ -14,26 +14,13 @@ mod versions;
 
 use serde_json::Value;
 
-use super::logical::{AFTER, LIMIT};
-use crate::cli::{Command, FIELD, Flag, Invocation, Kind, Outcome, Session};
+use crate::cli::{Command, Context, Invocation, NoFlags, Outcome, Session, WithFlags};
 
-const MOUNT: Flag = Flag::new("mount", Kind::Text, "Path of the KV engine. KEY is then relative to it.");
+/// Help text of `-mount`.
+const MOUNT: &str = "Path of the KV engine. KEY is then relative to it.";
 
-const VERSIONS: Flag = Flag::new("versions", Kind::CommaList, "Version numbers, separated by commas.");
-
-const CAS_REQUIRED: Flag = Flag::new("cas-required", Kind::Bool, "Refuse writes without -cas.");
-
-const MAX_VERSIONS: Flag =
-    Flag::new("max-versions", Kind::Int, "Number of versions to keep; 0 uses the setting of the engine.");
-
-const DELETE_VERSION_AFTER: Flag = Flag::new(
-    "delete-version-after",
-    Kind::Duration,
-    "Time after which a version is deleted; 0s uses the setting of the engine.",
-);
-
-const CUSTOM_METADATA: Flag =
-    Flag::new("custom-metadata", Kind::Map, "Custom metadata, key=value; can be given more than once.");
+/// Help text of `-versions`.
+const VERSIONS: &str = "Version numbers, separated by commas.";
 
 /// Definitions of `kv` and its subcommands.
 pub const COMMANDS: &[Command] = &[
@@ -50,17 +37,8 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "Writes a secret",
         arguments: "[options] KEY [DATA K=V...]",
         about: "Writes a secret. In KV version 2, this creates a new version and keeps the others.",
-        flags: &[
-            FIELD,
-            MOUNT,
-            Flag::new(
-                "cas",
-                Kind::Int,
-                "Write only if this is the current version; 0 writes only a new secret.",
-            ),
-        ],
         takes_pairs: true,
-        run: Some(put::run),
+        run: Some(&WithFlags(put::run)),
         ..Command::DEFAULT
     },
     Command {
@@ -68,20 +46,8 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "Changes some fields of a secret",
         arguments: "[options] KEY [DATA K=V...]",
         about: "Changes the given fields of a secret and keeps the others. This creates a new version.",
-        flags: &[
-            FIELD,
-            MOUNT,
-            Flag::new("cas", Kind::Int, "Write only if this is the current version."),
-            Flag::new(
-                "method",
-                Kind::Text,
-                "\"patch\" lets the server change the secret, \"rw\" reads and writes it. The default is patch, or rw if \
-                 the policy does not allow patch.",
-            ),
-            Flag::new("remove-data", Kind::List, "Field to remove; can be given more than once."),
-        ],
         takes_pairs: true,
-        run: Some(patch::run),
+        run: Some(&WithFlags(patch::run)),
         ..Command::DEFAULT
     },
     Command {
@@ -89,8 +55,7 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "Restores an earlier version",
         arguments: "[options] KEY",
         about: "Writes the data of an earlier version as a new version.",
-        flags: &[MOUNT, Flag::new("version", Kind::Int, "Number of the earlier version.")],
-        run: Some(rollback::run),
+        run: Some(&WithFlags(rollback::run)),
         ..Command::DEFAULT
     },
     Command {
@@ -99,7 +64,7 @@ pub const COMMANDS: &[Command] = &[
         arguments: "[options] PATH",
         about: "Upgrades a KV engine from version 1 to 2. Existing data become version 1 of each secret. \
                 This cannot be undone.",
-        run: Some(enable_versioning::run),
+        run: Some(&NoFlags(enable_versioning::run)),
         ..Command::DEFAULT
     },
     Command {
@@ -107,8 +72,7 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "Reads a secret",
         arguments: "[options] KEY",
         about: "Reads a secret. The default is the newest version.",
-        flags: &[FIELD, MOUNT, Flag::new("version", Kind::Int, "Number of the version.")],
-        run: Some(get::run),
+        run: Some(&WithFlags(get::run)),
         ..Command::DEFAULT
     },
     Command {
@@ -116,8 +80,7 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "Lists secrets",
         arguments: "[options] [PREFIX]",
         about: "Lists the secrets under a prefix. A name that ends with a slash is a folder.",
-        flags: &[AFTER, LIMIT, MOUNT],
-        run: Some(list::run),
+        run: Some(&WithFlags(list::run)),
         ..Command::DEFAULT
     },
     Command {
@@ -126,8 +89,7 @@ pub const COMMANDS: &[Command] = &[
         arguments: "[options] KEY",
         about: "Deletes the newest version of a secret, or the given versions. In KV version 2, \"kv \
                 undelete\" restores them.",
-        flags: &[FIELD, MOUNT, VERSIONS],
-        run: Some(delete::run),
+        run: Some(&WithFlags(delete::run)),
         ..Command::DEFAULT
     },
     Command {
@@ -135,8 +97,7 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "Restores deleted versions",
         arguments: "[options] KEY",
         about: "Restores deleted versions of a secret.",
-        flags: &[MOUNT, VERSIONS],
-        run: Some(versions::undelete),
+        run: Some(&WithFlags(versions::undelete)),
         ..Command::DEFAULT
     },
     Command {
@@ -144,8 +105,7 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "Destroys versions permanently",
         arguments: "[options] KEY",
         about: "Destroys the data of the given versions permanently.",
-        flags: &[MOUNT, VERSIONS],
-        run: Some(versions::destroy),
+        run: Some(&WithFlags(versions::destroy)),
         ..Command::DEFAULT
     },
     Command {
@@ -159,8 +119,7 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "Shows the metadata of a secret",
         arguments: "[options] KEY",
         about: "Shows the versions, limits and custom metadata of a secret.",
-        flags: &[FIELD, MOUNT],
-        run: Some(metadata::get),
+        run: Some(&WithFlags(metadata::get)),
         ..Command::DEFAULT
     },
     Command {
@@ -169,8 +128,7 @@ pub const COMMANDS: &[Command] = &[
         arguments: "[options] KEY",
         about: "Sets the limits and the custom metadata of a secret. Existing custom metadata are replaced. \
                 If the secret does not exist, this creates it without a version.",
-        flags: &[MOUNT, CAS_REQUIRED, MAX_VERSIONS, DELETE_VERSION_AFTER, CUSTOM_METADATA],
-        run: Some(metadata::put),
+        run: Some(&WithFlags(metadata::put)),
         ..Command::DEFAULT
     },
     Command {
@@ -178,19 +136,7 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "Changes the metadata of a secret",
         arguments: "[options] KEY",
         about: "Changes the given limits and custom metadata of a secret and keeps the others.",
-        flags: &[
-            MOUNT,
-            CAS_REQUIRED,
-            MAX_VERSIONS,
-            DELETE_VERSION_AFTER,
-            CUSTOM_METADATA,
-            Flag::new(
-                "remove-custom-metadata",
-                Kind::List,
-                "Key of the custom metadata to remove; can be given more than once.",
-            ),
-        ],
-        run: Some(metadata::patch),
+        run: Some(&WithFlags(metadata::patch)),
         ..Command::DEFAULT
     },
     Command {
@@ -198,16 +144,13 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "Deletes a secret with all versions",
         arguments: "[options] KEY",
         about: "Deletes a secret with all its versions and metadata permanently.",
-        flags: &[MOUNT],
-        run: Some(metadata::delete),
+        run: Some(&WithFlags(metadata::delete)),
         ..Command::DEFAULT
     },
 ];
 
 /// Writes `body` to an API path, and prints the response.
 fn write(invocation: &mut Invocation<'_, '_>, session: &Session, path: &str, body: &Value) -> Outcome {
-    let response = session.send("PUT", path, Some(body));
-    let response = response
-        .map_err(|error| invocation.report_api_error(&format!("Error writing data to {path}"), &error))?;
-    Ok(invocation.print_or_success(response, &format!("Success! Data written to: {path}")))
+    let response = session.send("PUT", path, Some(body)).context(&format!("Error writing data to {path}"))?;
+    invocation.print_or_success(response, &format!("Success! Data written to: {path}"))
 }

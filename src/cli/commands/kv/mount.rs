@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use super::super::logical::{secret_path, trim_path};
-use crate::cli::{Invocation, RequestError, Secret, Session};
+use crate::cli::{Error, Invocation, Outcome, RequestError, Secret, Session};
 
 /// The mount and the name of a KV secret, from which its API paths are built.
 pub struct SecretLocation {
@@ -18,12 +18,13 @@ pub struct SecretLocation {
 
 impl SecretLocation {
     /// Takes the name of the secret from the arguments, and asks the server for its mount.
-    ///
-    /// # Errors
-    /// The exit code of the command, after printing the message.
-    pub fn resolve(invocation: &mut Invocation<'_, '_>, session: &Session) -> Result<SecretLocation, i32> {
+    pub fn resolve(
+        invocation: &Invocation<'_, '_>,
+        session: &Session,
+        mount: Option<&str>,
+    ) -> Outcome<SecretLocation> {
         let name = invocation.args.first().map(|name| secret_path(name)).unwrap_or_default();
-        let given = invocation.flags.text("mount").map(|mount| trim_path(mount).to_owned());
+        let given = mount.map(|mount| trim_path(mount).to_owned());
         let asked = given.as_deref().unwrap_or(&name);
         match look_up_mount(session, asked) {
             Ok((mount, versioned)) => {
@@ -32,7 +33,7 @@ impl SecretLocation {
                 Ok(SecretLocation { mount, name, mount_was_given, versioned })
             }
             // The message of the server needs no prefix.
-            Err(error) => Err(invocation.report_api_error("", &error)),
+            Err(error) => Err(Error::api("", &error)),
         }
     }
 

@@ -7,7 +7,7 @@ use super::{
     mount::SecretLocation,
     put::print_written_version,
 };
-use crate::cli::{Format, Invocation, Outcome, RequestError, Secret, Session, data};
+use crate::cli::{Context, Error, FIELD, Format, Invocation, Outcome, RequestError, Secret, Session, flags};
 
 /// How `kv patch` applies the change.
 enum Method {
@@ -19,61 +19,71 @@ enum Method {
     ReadWrite,
 }
 
-pub fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
-    let removed: Vec<String> = invocation.flags.list("remove-data").into_iter().map(str::to_owned).collect();
-    match invocation.args.len() {
-        0 => return Err(invocation.fail("Not enough arguments (expected >1, got 0)")),
-        1 if removed.is_empty() => return Err(invocation.fail("Must supply data")),
-        _ => {}
+flags! {
+    /// Flags of `kv patch`.
+    pub struct PatchFlags {
+        field: Option<String> => FIELD,
+        mount: Option<String> => super::MOUNT,
+        cas: Option<i64> => "Write only if this is the current version.",
+        method: String =>
+            "\"patch\" lets the server change the secret, \"rw\" reads and writes it. The default is patch, \
+             or rw if the policy does not allow patch.",
+        remove_data: Vec<String> => "Field to remove; can be given more than once.",
     }
-    let mut change = data::parse(&invocation.args[1..], invocation.ui)
-        .map_err(|why| invocation.fail(&format!("Failed to parse K=V data: {why}")))?;
-    // In a JSON merge patch, null removes a field.
-    change.extend(removed.into_iter().map(|key| (key, Value::Null)));
-    let session = invocation.session()?;
-    let location = SecretLocation::resolve(invocation, &session)?;
-    if !location.versioned {
-        invocation.ui.error("KV engine mount must be version 2 for patch support");
-        return Err(2);
-    }
-    let path = location.path("data");
-    let method = method(invocation)?;
-    let response = match method {
-        Method::ReadWrite => read_and_write(invocation, &session, &path, change)?,
-        Method::Patch | Method::PatchElseReadWrite => patch(invocation, &session, &path, change, &method)?,
-    };
-    let Some(secret) = response else {
-        return Ok(invocation.success(&format!("Success! Data written to: {path}")));
-    };
-    let as_table =
-        invocation.format == Format::Table && !secret.is_wrapped() && !invocation.flags.has("field");
-    if !as_table {
-        return Ok(print_or_field(invocation, secret));
-    }
-    Ok(print_written_version(invocation, secret, &path))
 }
 
-fn method(invocation: &mut Invocation<'_, '_>) -> Result<Method, i32> {
-    match invocation.flags.text("method").unwrap_or_default() {
+pub fn run(invocation: &mut Invocation<'_, '_>, flags: &PatchFlags) -> Outcome {
+    match invocation.args.len() {
+        0 => return Err(Error::new("Not enough arguments (expected >1, got 0)")),
+        1 if flags.remove_data.is_empty() => return Err(Error::new("Must supply data")),
+        _ => {}
+    }
+    let mut change = invocation.pairs()?;
+    // In a JSON merge patch, null removes a field.
+    change.extend(flags.remove_data.iter().map(|key| (key.clone(), Value::Null)));
+    let session = invocation.session()?;
+    let location = SecretLocation::resolve(invocation, &session, flags.mount.as_deref())?;
+    if !location.versioned {
+        return Err(Error::new("KV engine mount must be version 2 for patch support").with_code(2));
+    }
+    let path = location.path("data");
+    let method = method(&flags.method)?;
+    let response = match method {
+        Method::ReadWrite => read_and_write(&session, &path, change)?,
+        Method::Patch | Method::PatchElseReadWrite => {
+            patch(invocation, flags, &session, &path, change, &method)?
+        }
+    };
+    let Some(secret) = response else {
+        return invocation.success(&format!("Success! Data written to: {path}"));
+    };
+    let as_table = invocation.format == Format::Table && !secret.is_wrapped() && flags.field.is_none();
+    if !as_table {
+        return print_or_field(invocation, secret, flags.field.as_deref());
+    }
+    print_written_version(invocation, secret, &path)
+}
+
+fn method(name: &str) -> Outcome<Method> {
+    match name {
         "" => Ok(Method::PatchElseReadWrite),
         "patch" => Ok(Method::Patch),
         "rw" => Ok(Method::ReadWrite),
         other => {
-            let text = format!("Unsupported method provided to -method flag: {other}");
-            invocation.ui.error(&text);
-            Err(2)
+            Err(Error::new(format!("Unsupported method provided to -method flag: {other}")).with_code(2))
         }
     }
 }
 
 fn patch(
     invocation: &mut Invocation<'_, '_>,
+    flags: &PatchFlags,
     session: &Session,
     path: &str,
     change: Map<String, Value>,
     method: &Method,
-) -> Result<Option<Secret>, i32> {
-    let options = match invocation.flags.int("cas") {
+) -> Outcome<Option<Secret>> {
+    let options = match flags.cas {
         Some(version) if version > 0 => json!({"cas": version}),
         _ => json!({}),
     };
@@ -85,7 +95,7 @@ fn patch(
     let may_write_instead =
         matches!(method, Method::PatchElseReadWrite) && matches!(error.status(), Some(403 | 405));
     if may_write_instead {
-        let response = read_and_write(invocation, session, path, change)?;
+        let response = read_and_write(session, path, change)?;
         let text = format!(
             "Data was written to {path} but we recommend that you add the \"patch\" capability to your ACL policy \
              in order to use HTTP PATCH in the future."
@@ -93,25 +103,20 @@ fn patch(
         invocation.ui.warn(&text);
         return Ok(response);
     }
-    Err(refused(invocation, path, &error))
+    Err(refused(path, &error))
 }
 
-fn refused(invocation: &mut Invocation<'_, '_>, path: &str, error: &RequestError) -> i32 {
+fn refused(path: &str, error: &RequestError) -> Error {
     match error.status() {
-        Some(404) => no_value(invocation, path),
-        _ => invocation.report_api_error(&format!("Error writing data to {path}"), error),
+        Some(404) => no_value(path),
+        _ => Error::api(&format!("Error writing data to {path}"), error),
     }
 }
 
 /// Reads, changes and writes the secret.
 /// The write fails if the secret has a newer version in the meantime.
-fn read_and_write(
-    invocation: &mut Invocation<'_, '_>,
-    session: &Session,
-    path: &str,
-    change: Map<String, Value>,
-) -> Result<Option<Secret>, i32> {
-    let current = CurrentVersion::read(invocation, session, path, "patch")?;
+fn read_and_write(session: &Session, path: &str, change: Map<String, Value>) -> Outcome<Option<Secret>> {
+    let current = CurrentVersion::read(session, path, "patch")?;
     let mut data = current.data;
     for (key, value) in change {
         match value {
@@ -120,7 +125,7 @@ fn read_and_write(
         }
     }
     let body = json!({"data": data, "options": {"cas": current.version}});
-    session.send("PUT", path, Some(&body)).map_err(|error| refused(invocation, path, &error))
+    session.send("PUT", path, Some(&body)).map_err(|error| refused(path, &error))
 }
 
 /// The newest version of a KV version 2 secret.
@@ -134,20 +139,11 @@ pub struct CurrentVersion {
 impl CurrentVersion {
     /// Reads the newest version, even with `-output-curl-string` or `-output-policy`.
     /// `command` is its name in error messages.
-    ///
-    /// # Errors
-    /// The exit code of the command, after printing the message.
-    pub fn read(
-        invocation: &mut Invocation<'_, '_>,
-        session: &Session,
-        path: &str,
-        command: &str,
-    ) -> Result<CurrentVersion, i32> {
-        let (version, data) = CurrentVersion::read_allowing_deleted(invocation, session, path, command)?;
+    pub fn read(session: &Session, path: &str, command: &str) -> Outcome<CurrentVersion> {
+        let (version, data) = CurrentVersion::read_allowing_deleted(session, path, command)?;
         let Some(data) = data else {
             let text = format!("No data found at {path}; {command} only works on existing data");
-            invocation.ui.error(&text);
-            return Err(2);
+            return Err(Error::new(text).with_code(2));
         };
         Ok(CurrentVersion { version, data })
     }
@@ -157,23 +153,18 @@ impl CurrentVersion {
     /// # Errors
     /// As [`CurrentVersion::read`].
     pub fn read_allowing_deleted(
-        invocation: &mut Invocation<'_, '_>,
         session: &Session,
         path: &str,
         command: &str,
-    ) -> Result<(Value, Option<Map<String, Value>>), i32> {
-        let response = session.preread(path, &[]);
-        let response = response.map_err(|error| {
-            invocation.report_api_error(&format!("Error doing pre-read at {path}"), &error)
-        })?;
+    ) -> Outcome<(Value, Option<Map<String, Value>>)> {
+        let response = session.preread(path, &[]).context(&format!("Error doing pre-read at {path}"))?;
         let Some(mut fields) = response.and_then(|secret| secret.data) else {
-            return Err(no_value(invocation, path));
+            return Err(no_value(path));
         };
         let version = fields.get("metadata").and_then(|metadata| metadata.get("version")).cloned();
         let Some(version) = version else {
             let text = format!("No metadata found at {path}; {command} only works on existing data");
-            invocation.ui.error(&text);
-            return Err(2);
+            return Err(Error::new(text).with_code(2));
         };
         let data = match fields.remove("data") {
             Some(Value::Object(data)) => Some(data),

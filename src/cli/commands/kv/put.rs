@@ -3,32 +3,38 @@
 use serde_json::{Map, Value, json};
 
 use super::{super::logical::print_or_field, mount::SecretLocation};
-use crate::cli::{Format, Invocation, Outcome, Secret, data, output};
+use crate::cli::{Context, Error, FIELD, Format, Invocation, Outcome, Secret, flags, output};
 
-pub fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
+flags! {
+    /// Flags of `kv put`.
+    pub struct PutFlags {
+        field: Option<String> => FIELD,
+        mount: Option<String> => super::MOUNT,
+        cas: Option<i64> => "Write only if this is the current version; 0 writes only a new secret.",
+    }
+}
+
+pub fn run(invocation: &mut Invocation<'_, '_>, flags: &PutFlags) -> Outcome {
     match invocation.args.len() {
-        0 => return Err(invocation.fail("Not enough arguments (expected >1, got 0)")),
-        1 => return Err(invocation.fail("Must supply data")),
+        0 => return Err(Error::new("Not enough arguments (expected >1, got 0)")),
+        1 => return Err(Error::new("Must supply data")),
         _ => {}
     }
-    let data = data::parse(&invocation.args[1..], invocation.ui)
-        .map_err(|why| invocation.fail(&format!("Failed to parse K=V data: {why}")))?;
+    let data = invocation.pairs()?;
     let session = invocation.session()?;
-    let location = SecretLocation::resolve(invocation, &session)?;
+    let location = SecretLocation::resolve(invocation, &session, flags.mount.as_deref())?;
     let path = location.path("data");
-    let body = body(data, location.versioned, invocation.flags.int("cas"));
-    let response = session.send("PUT", &path, Some(&body));
-    let response = response
-        .map_err(|error| invocation.report_api_error(&format!("Error writing data to {path}"), &error))?;
+    let body = body(data, location.versioned, flags.cas);
+    let response =
+        session.send("PUT", &path, Some(&body)).context(&format!("Error writing data to {path}"))?;
     let Some(secret) = response else {
-        return Ok(invocation.success(&format!("Success! Data written to: {path}")));
+        return invocation.success(&format!("Success! Data written to: {path}"));
     };
-    let as_table =
-        invocation.format == Format::Table && !secret.is_wrapped() && !invocation.flags.has("field");
+    let as_table = invocation.format == Format::Table && !secret.is_wrapped() && flags.field.is_none();
     if !as_table || !location.versioned {
-        return Ok(print_or_field(invocation, secret));
+        return print_or_field(invocation, secret, flags.field.as_deref());
     }
-    Ok(print_written_version(invocation, secret, &path))
+    print_written_version(invocation, secret, &path)
 }
 
 fn body(data: Map<String, Value>, versioned: bool, cas: Option<i64>) -> Value {
@@ -42,14 +48,14 @@ fn body(data: Map<String, Value>, versioned: bool, cas: Option<i64>) -> Value {
     json!({"data": data, "options": options})
 }
 
-/// Prints path and metadata of the version that a command has written. Returns the exit code.
-pub fn print_written_version(invocation: &mut Invocation<'_, '_>, secret: Secret, path: &str) -> i32 {
+/// Prints path and metadata of the version that a command has written.
+pub fn print_written_version(invocation: &mut Invocation<'_, '_>, secret: Secret, path: &str) -> Outcome {
     secret.print_warnings(invocation.ui);
     let metadata = secret.data.unwrap_or_default();
     print_path(invocation, path, "Secret Path");
     invocation.ui.output(&output::section("Metadata", &metadata));
     invocation.ui.output(&output::map_table(&metadata));
-    0
+    Ok(())
 }
 
 /// Prints the path of a secret below a `title` such as "Secret Path".

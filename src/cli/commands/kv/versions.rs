@@ -3,29 +3,37 @@
 use serde_json::json;
 
 use super::mount::SecretLocation;
-use crate::cli::{Invocation, Outcome};
+use crate::cli::{CommaList, Error, Invocation, Outcome, flags};
 
-pub fn undelete(invocation: &mut Invocation<'_, '_>) -> Outcome {
-    change(invocation, "undelete", "Undelete")
+flags! {
+    /// Flags of `kv undelete` and `kv destroy`.
+    pub struct VersionsFlags {
+        mount: Option<String> => super::MOUNT,
+        versions: CommaList => super::VERSIONS,
+    }
 }
 
-pub fn destroy(invocation: &mut Invocation<'_, '_>) -> Outcome {
-    change(invocation, "destroy", "Destroy")
+pub fn undelete(invocation: &mut Invocation<'_, '_>, flags: &VersionsFlags) -> Outcome {
+    change(invocation, flags, "undelete", "Undelete")
 }
 
-fn change(invocation: &mut Invocation<'_, '_>, what: &str, title: &str) -> Outcome {
+pub fn destroy(invocation: &mut Invocation<'_, '_>, flags: &VersionsFlags) -> Outcome {
+    change(invocation, flags, "destroy", "Destroy")
+}
+
+fn change(invocation: &mut Invocation<'_, '_>, flags: &VersionsFlags, what: &str, title: &str) -> Outcome {
     invocation.expect_args(1)?;
-    if invocation.flags.list("versions").is_empty() {
+    if flags.versions.0.is_empty() {
         let text =
             format!("No versions provided, use the \"-versions\" flag to specify the version to {what}.");
-        return Err(invocation.fail(&text));
+        return Err(Error::new(text));
     }
     let session = invocation.session()?;
-    let location = SecretLocation::resolve(invocation, &session)?;
+    let location = SecretLocation::resolve(invocation, &session, flags.mount.as_deref())?;
     if !location.versioned {
-        return Err(invocation.fail(&format!("{title} not supported on KV Version 1")));
+        return Err(Error::new(format!("{title} not supported on KV Version 1")));
     }
     let path = location.path(what);
-    let body = json!({"versions": invocation.flags.list("versions")});
+    let body = json!({"versions": flags.versions});
     super::write(invocation, &session, &path, &body)
 }

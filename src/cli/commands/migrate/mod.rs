@@ -47,9 +47,7 @@ use zeroize::Zeroizing;
 
 use super::operator::raft::snapshot::ProgressDisplay;
 use crate::{
-    cli::{
-        Command, Flag, Invocation, Kind, Outcome, RequestError, RequestMode, Ui, settings::ConnectionSettings,
-    },
+    cli::{Command, Error, Invocation, Outcome, RequestError, RequestMode, Ui, WithFlags, exit, flags},
     client::{Address, Cause, Client, ClientConfig, Scheme, Token},
     policy::Rule,
 };
@@ -86,40 +84,9 @@ pub const COMMANDS: &[Command] = &[
                 since. Data that differ in this cluster are kept. To replace them, name them:\n\n    \
                 $ {program} migrate vault -from=https://old.example:8200 -force -path=secret/app\n\n\
                 The exit code is 0 if both servers agree, and 2 if something is left to do.",
-        flags: FLAGS,
-        run: Some(run),
+        run: Some(&WithFlags(run)),
         ..Command::DEFAULT
     },
-];
-
-const FLAGS: &[Flag] = &[
-    Flag::new("from", Kind::Text, "Address of the server whose data are copied."),
-    Flag::new(
-        "from-token",
-        Kind::Text,
-        "Token for that server. Other users of this machine can see it here: prefer VAULT_FROM_TOKEN or the prompt.",
-    ),
-    Flag::new("from-ca-cert", Kind::Text, "PEM file with trusted CA certificates for that server."),
-    Flag::new("dry-run", Kind::Bool, "Write nothing. List what would be copied or replaced."),
-    Flag::new(
-        "path",
-        Kind::List,
-        "Copy and compare only this item, with its path as in the report. A path that ends with a slash selects \
-         everything below it. This can be specified multiple times.",
-    ),
-    Flag::new(
-        "force",
-        Kind::Bool,
-        "Replace the items of -path that differ in this cluster, even if they are newer. Versions of a secret \
-         that only this cluster has are discarded only if -path names the secret itself. A transit key is never \
-         replaced, only its settings.",
-    ),
-    Flag::new(
-        "allow-key-export",
-        Kind::Bool,
-        "Set exportable and allow_plaintext_backup on the transit keys of the source that have to be copied. This \
-         cannot be undone. The copies of these keys do not get the settings.",
-    ),
 ];
 
 /// The difference of an item that only the source has.
@@ -186,28 +153,49 @@ struct Migration<'a, 'u> {
     display: RefCell<(&'a mut Ui<'u>, ProgressDisplay)>,
 }
 
-fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
+flags! {
+    struct MigrateFlags {
+        from: Option<String> => "Address of the server whose data are copied.",
+        from_token: Option<String> =>
+            "Token for that server. Other users of this machine can see it here: prefer VAULT_FROM_TOKEN or \
+             the prompt.",
+        from_ca_cert: Option<String> => "PEM file with trusted CA certificates for that server.",
+        dry_run: bool => "Write nothing. List what would be copied or replaced.",
+        path: Vec<String> =>
+            "Copy and compare only this item, with its path as in the report. A path that ends with a slash \
+             selects everything below it. This can be specified multiple times.",
+        force: bool =>
+            "Replace the items of -path that differ in this cluster, even if they are newer. Versions of a \
+             secret that only this cluster has are discarded only if -path names the secret itself. A \
+             transit key is never replaced, only its settings.",
+        allow_key_export: bool =>
+            "Set exportable and allow_plaintext_backup on the transit keys of the source that have to be \
+             copied. This cannot be undone. The copies of these keys do not get the settings.",
+    }
+}
+
+fn run(invocation: &mut Invocation<'_, '_>, flags: &MigrateFlags) -> Outcome {
     invocation.expect_args(0)?;
     if invocation.request_mode != RequestMode::Send {
         let text =
             "This command sends many requests, so it does not support -output-curl-string and -output-policy";
-        return Err(invocation.fail(text));
+        return Err(Error::new(text));
     }
-    let (force, is_dry_run) = (invocation.flags.bool("force"), invocation.flags.bool("dry-run"));
-    let selection = Selection::new(&invocation.flags.list("path"));
+    let (force, is_dry_run) = (flags.force, flags.dry_run);
+    let selection = Selection::new(&flags.path.iter().map(String::as_str).collect::<Vec<_>>());
     if force && !is_dry_run && selection.is_everything() {
-        return Err(invocation.fail(
+        return Err(Error::new(
             "-force needs -path, because it replaces data that can be newer than those of the source. \
              -force -dry-run lists everything that differs",
         ));
     }
-    let source = open_source(invocation)?;
+    let source = open_source(invocation, flags)?;
     let (target, runtime) = invocation.session()?.into_client();
     let migration = Migration {
         source: Api(source),
         target: Api(target),
         force,
-        allows_key_export: invocation.flags.bool("allow-key-export"),
+        allows_key_export: flags.allow_key_export,
         selection,
         pass: Cell::new(if is_dry_run { Pass::DryRun } else { Pass::Copy }),
         accessors: RefCell::default(),
@@ -218,7 +206,7 @@ fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
         display: RefCell::new((&mut *invocation.ui, ProgressDisplay::new("Checked"))),
     };
     if let Err((context, error)) = runtime.block_on(migration.check_servers()) {
-        return Err(invocation.report_api_error(context, &error));
+        return Err(Error::api(context, &error));
     }
     let outcome = runtime.block_on(Box::pin(migration.copy_and_compare()));
     let Migration { report, display, selection, .. } = migration;
@@ -234,27 +222,25 @@ fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
         (false, _) => "The servers differ. Solve the items to do, and run the command again.",
     };
     let printed = report.print(ui, format, is_complete, result);
-    if let Err(error) = outcome {
-        invocation.report_api_error("The migration stopped. Run the command again to continue it", &error);
-        if error.status() == Some(403) {
-            invocation.ui.error(
-                "\nA token has expired or lacks permissions. That of the source needs `read`, `list` and `sudo` on \
-                 `*`; use a root token for this cluster.",
-            );
-        }
-    }
-    Ok(if is_complete { printed } else { 2 })
+    let code = invocation.report(printed);
+    outcome.map_err(|error| {
+        let advice = "A token has expired or lacks permissions. That of the source needs `read`, `list` and \
+                      `sudo` on `*`; use a root token for this cluster.";
+        Error::api("The migration stopped. Run the command again to continue it", &error)
+            .with_advice((error.status() == Some(403)).then(|| advice.to_owned()))
+    })?;
+    exit(if is_complete { code } else { 2 })
 }
 
 /// Creates the client for the source.
 /// It uses the namespace, the proxies and the timeout of the command.
-fn open_source(invocation: &mut Invocation<'_, '_>) -> Result<Client, i32> {
-    let Some(address) = invocation.flags.text("from").map(str::to_owned) else {
-        return Err(invocation.fail("Set -from to the address of the old server"));
+fn open_source(invocation: &mut Invocation<'_, '_>, flags: &MigrateFlags) -> Outcome<Client> {
+    let Some(address) = flags.from.clone() else {
+        return Err(Error::new("Set -from to the address of the old server"));
     };
-    let token = source_token(invocation)?;
+    let token = source_token(invocation, flags)?;
     let config = || -> Result<ClientConfig, String> {
-        let settings = ConnectionSettings { flags: &invocation.flags, environment: invocation.environment };
+        let settings = invocation.settings();
         let mut config = ClientConfig::new(Address::parse(&address).map_err(|error| error.to_string())?);
         config.token = Some(token);
         config.namespace = settings.namespace();
@@ -262,30 +248,29 @@ fn open_source(invocation: &mut Invocation<'_, '_>) -> Result<Client, i32> {
         config.max_response_bytes = MAX_LISTING_BYTES;
         config.proxies = settings.environment.proxies()?.into();
         if config.address.scheme() == Scheme::Https {
-            let ca_file = invocation.flags.text("from-ca-cert").map(Into::into);
+            let ca_file = flags.from_ca_cert.as_deref().map(Into::into);
             let tls = ClientTls { ca_file, ..ClientTls::default() };
             config.tls = Some(tls.build().map_err(|error| error.to_string())?);
         }
         Ok(config)
     };
-    let client = config().and_then(|config| Client::new(config).map_err(|error| error.to_string()));
-    client.map_err(|why| invocation.fail(&why))
+    config().and_then(|config| Client::new(config).map_err(|error| error.to_string())).map_err(Error::new)
 }
 
 /// Returns the token for the source: from the flag, the environment, or the prompt.
-fn source_token(invocation: &mut Invocation<'_, '_>) -> Result<Token, i32> {
-    let given = invocation.flags.text("from-token").or(invocation.environment.non_empty("FROM_TOKEN"));
+fn source_token(invocation: &mut Invocation<'_, '_>, flags: &MigrateFlags) -> Outcome<Token> {
+    let given = flags.from_token.as_deref().or(invocation.environment.non_empty("FROM_TOKEN"));
     if let Some(token) = given {
         return Ok(Token::new(token));
     }
-    let answer = match invocation.ui.is_interactive() && !invocation.flags.bool("non-interactive") {
+    let answer = match invocation.ui.is_interactive() && !invocation.http.non_interactive {
         true => invocation.ui.ask_hidden("Token of the source (will be hidden): ", false).ok(),
         false => None,
     };
     let token = answer.map(|token| Zeroizing::new(token.trim().to_owned())).filter(|token| !token.is_empty());
     match token {
         Some(token) => Ok(Token::new(token.as_str())),
-        None => Err(invocation.fail("Set VAULT_FROM_TOKEN to a token of the source")),
+        None => Err(Error::new("Set VAULT_FROM_TOKEN to a token of the source")),
     }
 }
 
@@ -307,8 +292,7 @@ impl Migration<'_, '_> {
     async fn check_servers(&self) -> Result<(), (&'static str, RequestError)> {
         let source = self.source.check().await;
         let source = source.map_err(|error| ("Error connecting to the source", with_source_hint(error)))?;
-        let target = self.target.check().await;
-        let target = target.map_err(|error| ("Error connecting to the target", error))?;
+        let target = self.target.check().await.map_err(|error| ("Error connecting to the target", error))?;
         if source.get("cluster_id").is_some_and(|id| target.get("cluster_id") == Some(id)) {
             let text = "-from and -address are the same cluster; set -address or VAULT_ADDR to the new one";
             return Err(("Nothing was copied", RequestError::Unreadable(text.to_owned())));

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::json;
 
 use super::{CopyResult, Pass};
-use crate::cli::{Document, Format, Ui, output};
+use crate::cli::{Document, Format, Outcome, Ui, output};
 
 /// Maximum number of copied paths that the report names. A first run usually copies more.
 const MAX_NAMED: usize = 200;
@@ -95,9 +95,9 @@ impl Report {
         self.to_do.is_empty()
     }
 
-    /// Prints the report. Returns exit code 0, or 1 if it cannot be printed in this format.
+    /// Prints the report.
     /// `is_complete` says whether the servers were compared and agree. `result` is the last line.
-    pub fn print(mut self, ui: &mut Ui<'_>, format: Format, is_complete: bool, result: &str) -> i32 {
+    pub fn print(mut self, ui: &mut Ui<'_>, format: Format, is_complete: bool, result: &str) -> Outcome {
         self.rows.retain(|row| row.copied + row.unchanged + row.failed > 0);
         if self.added.len() > MAX_NAMED {
             self.added.clear();
@@ -125,7 +125,7 @@ impl Report {
         });
         table(&["Not Copied", "To Do", "Reason"], issues.collect());
         ui.output(result);
-        0
+        Ok(())
     }
 
     /// Returns the items to do and then the notes, each with whether it is an item to do.

@@ -3,63 +3,62 @@
 use serde_json::{Map, Value, json};
 
 use super::{Prompt, enter_key};
-use crate::cli::{Document, Flag, Format, Invocation, Kind, Outcome, Session, output, ui::wrap};
-
-/// Flags of `operator break-glass enable`, which creates keys to unseal without the auto seals.
-pub const ENABLE_FLAGS: &[Flag] = &[
-    Flag::new("init", Kind::Bool, "Start the operation. The recovery keys are entered afterwards."),
-    Flag::new("cancel", Kind::Bool, "Cancel the operation and discard the recovery keys entered so far."),
-    Flag::new("status", Kind::Bool, "Show the progress of the operation."),
-    Flag::new("nonce", Kind::Text, "Nonce of the operation."),
-    Flag::new(
-        "break-glass-shares",
-        Kind::Int,
-        "Number of break-glass keys; 5 by default. Starts the operation.",
-    ),
-    Flag::new(
-        "break-glass-threshold",
-        Kind::Int,
-        "Number of break-glass keys that unseal a node; 3 by default. Starts the operation.",
-    ),
-    Flag::new("key-shares", Kind::Int, "Alias of -break-glass-shares."),
-    Flag::new("key-threshold", Kind::Int, "Alias of -break-glass-threshold."),
-];
-
-/// Flags of `operator break-glass disable`, which deletes the break-glass keys.
-pub const DISABLE_FLAGS: &[Flag] = &[
-    Flag::new("init", Kind::Bool, "Start the operation. The recovery keys are entered afterwards."),
-    Flag::new("cancel", Kind::Bool, "Cancel the operation and discard the recovery keys entered so far."),
-    Flag::new("status", Kind::Bool, "Show the progress of the operation."),
-    Flag::new("nonce", Kind::Text, "Nonce of the operation."),
-];
+use crate::cli::{Context, Document, Error, Format, Invocation, Outcome, Session, flags, output, ui::wrap};
 
 /// Runs `operator break-glass status`, which shows whether break-glass keys exist.
 pub fn status(invocation: &mut Invocation<'_, '_>) -> Outcome {
     invocation.expect_args(0)?;
     let session = invocation.session()?;
-    let response = session.read("sys/break-glass", &[]);
-    let response =
-        response.map_err(|error| invocation.report_api_error("Error reading break-glass status", &error))?;
+    let response = session.read("sys/break-glass", &[]).context("Error reading break-glass status")?;
     let facts = response.and_then(|secret| secret.data).unwrap_or_default();
     let (ui, format) = invocation.printer();
     if format == Format::Table {
         ui.output(&status_rows(&facts));
         ui.server_warnings(&text(&facts, "warning").into_iter().collect::<Vec<_>>());
-        return Ok(0);
+        return Ok(());
     }
     let fields = ["enabled", "n", "t", "generation", "root_generation", "seals", "warning"];
     let fields = fields.map(|key| (key, facts.get(key).cloned().unwrap_or_default()));
-    Ok(output::print(ui, format, Document::object(fields)))
+    output::print(ui, format, Document::object(fields))
+}
+
+flags! {
+    /// Flags of `operator break-glass disable`, which `enable` has too.
+    pub struct OperationFlags {
+        init: bool => "Start the operation. The recovery keys are entered afterwards.",
+        cancel: bool => "Cancel the operation and discard the recovery keys entered so far.",
+        status: bool => "Show the progress of the operation.",
+        nonce: Option<String> => "Nonce of the operation.",
+    }
+}
+
+flags! {
+    /// Flags of `operator break-glass enable`.
+    pub struct EnableFlags {
+        operation: OperationFlags,
+        break_glass_shares: Option<i64> => "Number of break-glass keys; 5 by default. Starts the operation.",
+        break_glass_threshold: Option<i64> =>
+            "Number of break-glass keys that unseal a node; 3 by default. Starts the operation.",
+        key_shares: Option<i64> => "Alias of -break-glass-shares.",
+        key_threshold: Option<i64> => "Alias of -break-glass-threshold.",
+    }
 }
 
 /// Runs `operator break-glass enable`: starts, approves or cancels the creation of the keys.
-pub fn enable(invocation: &mut Invocation<'_, '_>) -> Outcome {
-    change(invocation, "enable")
+pub fn enable(invocation: &mut Invocation<'_, '_>, flags: &EnableFlags) -> Outcome {
+    let (shares, threshold) =
+        ([flags.break_glass_shares, flags.key_shares], [flags.break_glass_threshold, flags.key_threshold]);
+    let begins = flags.operation.init || shares.iter().chain(&threshold).any(Option::is_some);
+    let count = |given: [Option<i64>; 2]| given.into_iter().flatten().find(|count| *count != 0);
+    let shares = count(shares).unwrap_or(5);
+    let threshold = count(threshold).unwrap_or(shares.min(3));
+    let body = json!({ "secret_shares": shares, "secret_threshold": threshold });
+    change(invocation, &flags.operation, "enable", begins.then_some(body))
 }
 
 /// Runs `operator break-glass disable`: starts, approves or cancels the deletion of the keys.
-pub fn disable(invocation: &mut Invocation<'_, '_>) -> Outcome {
-    change(invocation, "disable")
+pub fn disable(invocation: &mut Invocation<'_, '_>, flags: &OperationFlags) -> Outcome {
+    change(invocation, flags, "disable", flags.init.then(|| json!({})))
 }
 
 fn text(facts: &Map<String, Value>, key: &str) -> Option<String> {
@@ -81,57 +80,50 @@ fn status_rows(facts: &Map<String, Value>) -> String {
     output::key_value_rows(rows)
 }
 
-fn change(invocation: &mut Invocation<'_, '_>, change: &'static str) -> Outcome {
+/// `start` is the body of the request that starts the operation, if the flags ask for that.
+fn change(
+    invocation: &mut Invocation<'_, '_>,
+    flags: &OperationFlags,
+    change: &'static str,
+    start: Option<Value>,
+) -> Outcome {
     if invocation.args.len() > 1 {
         invocation.expect_args(1)?;
     }
     let session = invocation.session()?;
     let init = format!("sys/break-glass/{change}/init");
-    if invocation.flags.bool("cancel") {
-        let response = session.delete(&init, &[]);
-        response.map_err(|error| {
-            invocation.report_api_error("Error canceling the break-glass operation", &error)
-        })?;
+    if flags.cancel {
+        session.delete(&init, &[]).context("Error canceling the break-glass operation")?;
         invocation.ui.output("Success! Canceled the break-glass operation (if it was started)");
-        return Ok(0);
+        return Ok(());
     }
-    let numbers = ["break-glass-shares", "break-glass-threshold", "key-shares", "key-threshold"];
-    let begins =
-        invocation.flags.bool("init") || numbers.iter().any(|flag| invocation.flags.int(flag).is_some());
-    if begins {
-        return begin(invocation, &session, &init, change);
+    if let Some(body) = start {
+        return begin(invocation, &session, &init, change, &body);
     }
-    let response = session.read(&init, &[]);
-    let response = response
-        .map_err(|error| invocation.report_api_error("Error reading the break-glass operation", &error))?;
+    let response = session.read(&init, &[]).context("Error reading the break-glass operation")?;
     let progress = response.and_then(|secret| secret.data).unwrap_or_default();
-    if invocation.flags.bool("status") {
-        return Ok(print_progress(invocation, &progress));
+    if flags.status {
+        return print_progress(invocation, &progress);
     }
     if progress.get("started").and_then(Value::as_bool) != Some(true) {
         let program = invocation.program.command();
         let text = format!(
             "No break-glass operation is in progress. Start one with \"{program} operator break-glass {change} -init\""
         );
-        return Err(invocation.fail(&text));
+        return Err(Error::new(text));
     }
-    update(invocation, &session, change, &progress)
+    update(invocation, flags, &session, change, &progress)
 }
 
-fn begin(invocation: &mut Invocation<'_, '_>, session: &Session, init: &str, change: &str) -> Outcome {
-    let flags = &invocation.flags;
-    let count = |names: [&str; 2]| names.iter().find_map(|name| flags.int(name).filter(|count| *count != 0));
-    let body = match change {
-        "enable" => {
-            let shares = count(["break-glass-shares", "key-shares"]).unwrap_or(5);
-            let threshold = count(["break-glass-threshold", "key-threshold"]).unwrap_or(shares.min(3));
-            json!({ "secret_shares": shares, "secret_threshold": threshold })
-        }
-        _ => json!({}),
-    };
-    let response = session.send("PUT", init, Some(&body));
-    let response = response
-        .map_err(|error| invocation.report_api_error("Error starting the break-glass operation", &error))?;
+fn begin(
+    invocation: &mut Invocation<'_, '_>,
+    session: &Session,
+    init: &str,
+    change: &str,
+    body: &Value,
+) -> Outcome {
+    let response =
+        session.send("PUT", init, Some(body)).context("Error starting the break-glass operation")?;
     let progress = response.and_then(|secret| secret.data).unwrap_or_default();
     if invocation.format == Format::Table {
         let meaning = match change {
@@ -146,10 +138,10 @@ fn begin(invocation: &mut Invocation<'_, '_>, session: &Session, init: &str, cha
         };
         invocation.ui.warn(&format!("{}\n", wrap(meaning, 0)));
     }
-    Ok(print_progress(invocation, &progress))
+    print_progress(invocation, &progress)
 }
 
-fn print_progress(invocation: &mut Invocation<'_, '_>, progress: &Map<String, Value>) -> i32 {
+fn print_progress(invocation: &mut Invocation<'_, '_>, progress: &Map<String, Value>) -> Outcome {
     let (ui, format) = invocation.printer();
     if format != Format::Table {
         let fields = ["nonce", "started", "n", "t", "progress", "required", "complete"];
@@ -157,7 +149,7 @@ fn print_progress(invocation: &mut Invocation<'_, '_>, progress: &Map<String, Va
         return output::print(ui, format, Document::object(fields));
     }
     ui.output(&progress_rows(progress));
-    0
+    Ok(())
 }
 
 fn progress_rows(progress: &Map<String, Value>) -> String {
@@ -174,27 +166,33 @@ fn progress_rows(progress: &Map<String, Value>) -> String {
 
 fn update(
     invocation: &mut Invocation<'_, '_>,
+    flags: &OperationFlags,
     session: &Session,
     change: &str,
     progress: &Map<String, Value>,
 ) -> Outcome {
     let running = text(progress, "nonce").unwrap_or_default();
-    let prompt = Prompt { operation: "Break-glass operation", key: "Recovery Key", running: &running };
+    let prompt = Prompt {
+        operation: "Break-glass operation",
+        key: "Recovery Key",
+        running: &running,
+        nonce: flags.nonce.as_deref(),
+    };
     let response = enter_key(invocation, &prompt, "Error posting the recovery key", |body| {
         session.send("PUT", &format!("sys/break-glass/{change}/update"), Some(body))
     })?;
     let response = response.and_then(|secret| secret.data).unwrap_or_default();
     if response.get("complete").and_then(Value::as_bool) != Some(true) {
-        return Ok(print_progress(invocation, &response));
+        return print_progress(invocation, &response);
     }
     let (ui, format) = invocation.printer();
     if format == Format::Table {
         ui.output(&completed(change, &response));
-        return Ok(0);
+        return Ok(());
     }
     let fields = ["nonce", "complete", "n", "t", "keys", "keys_base64"];
     let fields = fields.map(|key| (key, response.get(key).cloned().unwrap_or_default()));
-    Ok(output::print(ui, format, Document::object(fields)))
+    output::print(ui, format, Document::object(fields))
 }
 
 fn completed(change: &str, response: &Map<String, Value>) -> String {

@@ -4,8 +4,11 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Map, Value, json};
 
-use super::{super::status::SealAndLeaderStatus, unseal};
-use crate::cli::{Document, Format, Invocation, Outcome, Session, output};
+use super::{
+    super::status::SealAndLeaderStatus,
+    unseal::{self, UnsealFlags},
+};
+use crate::cli::{Context, Document, Error, Format, Invocation, Outcome, Session, exit, output};
 
 /// Exit code of the command if a member is still sealed.
 pub const STILL_SEALED: i32 = 2;
@@ -16,23 +19,22 @@ const PAUSE: Duration = Duration::from_millis(500);
 const MEMBERS: &str = "sys/unseal-members";
 
 /// Runs `operator unseal -cluster`, which unseals all members with one set of key shares.
-pub fn run(invocation: &mut Invocation<'_, '_>, session: &Session) -> Outcome {
-    let status = collect(invocation, session)?;
+pub fn run(invocation: &mut Invocation<'_, '_>, flags: &UnsealFlags, session: &Session) -> Outcome {
+    let status = collect(invocation, flags, session)?;
     let Some(cluster_unseal) = status.cluster_unseal().cloned() else {
         if status.is_sealed() {
             // The share was accepted, and more are needed.
             let code = if status.progress().0 > 0 { 0 } else { STILL_SEALED };
-            return match status.print(invocation) {
-                0 => Ok(code),
-                failed => Err(failed),
-            };
+            return status.print(invocation).and(exit(code));
         }
         let (given, needed) = status.progress();
         invocation.ui.warn(&format!(
             "{given} of {needed} shares were entered. The last one also shows the other members."
         ));
-        status.print(invocation);
-        return Ok(STILL_SEALED);
+        return status
+            .print(invocation)
+            .and(exit(STILL_SEALED))
+            .map_err(|error| error.with_code(STILL_SEALED));
     };
     let nonce = cluster_unseal.get("nonce").cloned().unwrap_or_default();
     let shown = match status.is_sealed() {
@@ -44,17 +46,16 @@ pub fn run(invocation: &mut Invocation<'_, '_>, session: &Session) -> Outcome {
     if sealed.is_empty() {
         return print(invocation, &shown);
     }
-    if !invocation.flags.bool("yes") {
+    if !flags.yes {
         let list = table(&shown);
         if !confirm(invocation, &list, &sealed)? {
             invocation.ui.output("No other member was unsealed.");
-            return Ok(STILL_SEALED);
+            return exit(STILL_SEALED);
         }
     }
     let body = json!({ "nonce": nonce, "members": sealed });
-    let response = session.raw_json("PUT", MEMBERS, Some(&body));
     let response =
-        response.map_err(|error| invocation.report_api_error("Error unsealing the other members", &error))?;
+        session.raw_json("PUT", MEMBERS, Some(&body)).context("Error unsealing the other members")?;
     print(invocation, &members(response.as_object().unwrap_or(&Map::new())))
 }
 
@@ -63,7 +64,7 @@ fn wait_for_members(
     invocation: &mut Invocation<'_, '_>,
     session: &Session,
     nonce: &Value,
-) -> Result<Vec<Map<String, Value>>, i32> {
+) -> Outcome<Vec<Map<String, Value>>> {
     invocation.ui.warn(&format!(
         "The shares are complete and this node is unsealing. Waiting for up to {} minutes.",
         UNSEAL_TIMEOUT.as_secs() / 60
@@ -75,15 +76,12 @@ fn wait_for_members(
         match session.raw_json("PUT", MEMBERS, Some(&body)) {
             Ok(response) => return Ok(members(response.as_object().unwrap_or(&Map::new()))),
             Err(error) if !error.is_sealed() => {
-                return Err(invocation.report_api_error("Error asking for the other members", &error));
+                return Err(Error::api("Error asking for the other members", &error));
             }
             Err(_) if Instant::now() < deadline => std::thread::sleep(PAUSE),
             Err(_) => {
-                invocation.ui.error(
-                    "This node is still sealed, and no other member was unsealed. The node keeps trying, and its log \
-                     shows the reason. After it is unsealed, enter the keys again with -cluster to unseal the others.",
-                );
-                return Err(STILL_SEALED);
+                return Err(Error::new("This node is still sealed, and no other member was unsealed. The node keeps trying, and its log \
+                     shows the reason. After it is unsealed, enter the keys again with -cluster to unseal the others.").with_code(STILL_SEALED));
             }
         }
     }
@@ -91,18 +89,20 @@ fn wait_for_members(
 
 /// Sends the key share among the arguments.
 /// If there is none, asks for shares until there are enough.
-fn collect(invocation: &mut Invocation<'_, '_>, session: &Session) -> Result<SealAndLeaderStatus, i32> {
+fn collect(
+    invocation: &mut Invocation<'_, '_>,
+    flags: &UnsealFlags,
+    session: &Session,
+) -> Outcome<SealAndLeaderStatus> {
     if !invocation.args.is_empty() {
-        return unseal::enter(invocation, session, "");
+        return unseal::enter(invocation, flags, session, "");
     }
-    let response = session.raw_json("GET", "sys/seal-status", None);
-    let status =
-        response.map_err(|error| invocation.report_api_error("Error checking seal status", &error))?;
+    let status = session.raw_json("GET", "sys/seal-status", None).context("Error checking seal status")?;
     let number = |key: &str| status.get(key).and_then(Value::as_u64).unwrap_or(0);
     let (mut entered, threshold) = (number("progress"), number("t"));
     loop {
         let name = format!("{} {} of {threshold}", unseal::key_name_of(&status), entered + 1);
-        let status = unseal::enter(invocation, session, &name)?;
+        let status = unseal::enter(invocation, flags, session, &name)?;
         let before = std::mem::replace(&mut entered, status.progress().0);
         if entered == 0 || status.cluster_unseal().is_some() {
             return Ok(status);
@@ -113,9 +113,9 @@ fn collect(invocation: &mut Invocation<'_, '_>, session: &Session) -> Result<Sea
     }
 }
 
-fn confirm(invocation: &mut Invocation<'_, '_>, list: &str, sealed: &[&str]) -> Result<bool, i32> {
-    if invocation.flags.bool("non-interactive") {
-        return Err(invocation.fail(
+fn confirm(invocation: &mut Invocation<'_, '_>, list: &str, sealed: &[&str]) -> Outcome<bool> {
+    if invocation.http.non_interactive {
+        return Err(Error::new(
             "Cannot ask for confirmation with -non-interactive set; use -yes to unseal the other members",
         ));
     }
@@ -162,13 +162,10 @@ fn print(invocation: &mut Invocation<'_, '_>, members: &[Map<String, Value>]) ->
                 .output("No other node has joined this cluster yet. Enter the unseal keys on each new node."),
             false => ui.output(&table(members)),
         }
-        return Ok(code);
+        return exit(code);
     }
     let members: Vec<Value> = members.iter().cloned().map(Value::Object).collect();
-    match output::print(ui, format, Document::object([("members", Value::Array(members))])) {
-        0 => Ok(code),
-        failed => Err(failed),
-    }
+    output::print(ui, format, Document::object([("members", Value::Array(members))])).and(exit(code))
 }
 
 #[cfg(test)]

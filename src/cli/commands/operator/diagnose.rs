@@ -6,33 +6,33 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use serde_json::Value;
 
 use crate::{
-    cli::{Document, Flag, Format, Invocation, Kind, Outcome, commands::version, output, ui::wrap},
+    cli::{Document, Error, Format, Invocation, Outcome, commands::version, exit, flags, output, ui::wrap},
     logical::Timestamp,
     server::diagnose::{self, Check, Status},
 };
 
-/// Flags of `operator diagnose`.
-pub const FLAGS: &[Flag] = &[Flag::new(
-    "config",
-    Kind::List,
-    "Configuration file, or directory of .hcl and .json files; can be given more than once.",
-)];
-
 /// Exit code of `operator diagnose` for an invalid command line.
 pub const USAGE_ERROR_CODE: i32 = 3;
 
-pub fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
-    invocation.expect_args(0).map_err(|_| USAGE_ERROR_CODE)?;
-    let paths: Vec<PathBuf> = invocation.flags.list("config").into_iter().map(PathBuf::from).collect();
-    if paths.is_empty() {
-        invocation.ui.error("Must specify a configuration file using -config.");
-        return Err(USAGE_ERROR_CODE);
+flags! {
+    /// Flags of `operator diagnose`.
+    pub struct DiagnoseFlags {
+        config: Vec<PathBuf> =>
+            "Configuration file, or directory of .hcl and .json files; can be given more than once.",
+    }
+}
+
+pub fn run(invocation: &mut Invocation<'_, '_>, flags: &DiagnoseFlags) -> Outcome {
+    invocation.expect_args(0).map_err(|error| error.with_code(USAGE_ERROR_CODE))?;
+    if flags.config.is_empty() {
+        return Err(
+            Error::new("Must specify a configuration file using -config.").with_code(USAGE_ERROR_CODE)
+        );
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime =
-        runtime.map_err(|error| invocation.fail(&format!("cannot start the event loop: {error}")))?;
+    let runtime = runtime.map_err(|error| format!("cannot start the event loop: {error}"))?;
     let environment = invocation.environment;
-    let checks = diagnose::run(&paths, |name| environment.variable(name).map(str::to_owned));
+    let checks = diagnose::run(&flags.config, |name| environment.variable(name).map(str::to_owned));
     let root = runtime.block_on(checks);
     let code = match root.status {
         Status::Skip | Status::Ok => 0,
@@ -45,13 +45,13 @@ pub fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
         let mut text = format!("{}\n\nResults:\n", version::line(program));
         write_tree(&mut text, &root, 0);
         ui.output(text.trim_end());
-        0
+        Ok(())
     } else {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
         let time = Timestamp::from_unix(i64::try_from(now).unwrap_or(i64::MAX)).whole_seconds();
         output::print(ui, format, document(root, &time))
     };
-    if printed == 0 { Ok(code) } else { Err(printed) }
+    printed.and(exit(code))
 }
 
 fn write_tree(text: &mut String, check: &Check, depth: usize) {

@@ -7,94 +7,95 @@ use zeroize::Zeroizing;
 
 use super::{Prompt, enter_key, init::pgp_key, wipe};
 use crate::{
-    cli::{Document, Flag, Format, Invocation, Kind, Outcome, Session, output, ui::wrap},
+    cli::{Context, Document, Error, Format, Invocation, Outcome, Session, flags, output, ui::wrap},
     token::random_otp,
 };
 
-pub const FLAGS: &[Flag] = &[
-    Flag::new("init", Kind::Bool, "Start the operation. The key shares are entered afterwards."),
-    Flag::new("cancel", Kind::Bool, "Cancel the operation and discard the key shares entered so far."),
-    Flag::new("status", Kind::Bool, "Show the progress of the operation."),
-    Flag::new("decode", Kind::Text, "Encoded token to decode; requires -otp."),
-    Flag::new("generate-otp", Kind::Bool, "Print a one-time password."),
-    Flag::new("otp", Kind::Text, "One-time password for -init or -decode."),
-    Flag::new("pgp-key", Kind::Text, "File with a PGP public key to encrypt the token with, for -init."),
-    Flag::new("nonce", Kind::Text, "Nonce of the operation."),
-];
-
 const ATTEMPT: &str = "sys/generate-root/attempt";
 
-pub fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
+flags! {
+    /// Flags of `operator generate-root`.
+    pub struct GenerateRootFlags {
+        init: bool => "Start the operation. The key shares are entered afterwards.",
+        cancel: bool => "Cancel the operation and discard the key shares entered so far.",
+        status: bool => "Show the progress of the operation.",
+        decode: Option<String> => "Encoded token to decode; requires -otp.",
+        generate_otp: bool => "Print a one-time password.",
+        otp: String => "One-time password for -init or -decode.",
+        pgp_key: Option<String> => "File with a PGP public key to encrypt the token with, for -init.",
+        nonce: Option<String> => "Nonce of the operation.",
+    }
+}
+
+pub fn run(invocation: &mut Invocation<'_, '_>, flags: &GenerateRootFlags) -> Outcome {
     if invocation.args.len() > 1 {
         invocation.expect_args(1)?;
     }
-    if invocation.flags.bool("generate-otp") {
-        return Ok(print_value(invocation, "otp", random_otp().expose()));
+    if flags.generate_otp {
+        return print_value(invocation, "otp", random_otp().expose());
     }
-    if invocation.flags.text("decode").is_some() {
-        return decode(invocation);
+    if flags.decode.is_some() {
+        return decode(invocation, flags);
     }
     let session = invocation.session()?;
-    let flags = &invocation.flags;
-    if flags.bool("cancel") {
-        let query: Vec<_> = flags.text("nonce").map(|nonce| ("nonce", nonce)).into_iter().collect();
-        let response = session.delete(ATTEMPT, &query);
-        response
-            .map_err(|error| invocation.report_api_error("Error canceling root token generation", &error))?;
+    if flags.cancel {
+        let query: Vec<_> = flags.nonce.as_deref().map(|nonce| ("nonce", nonce)).into_iter().collect();
+        session.delete(ATTEMPT, &query).context("Error canceling root token generation")?;
         invocation.ui.output("Success! Root token generation canceled (if it was started)");
-        return Ok(0);
+        return Ok(());
     }
-    if flags.bool("init") {
-        return begin(invocation, &session);
+    if flags.init {
+        return begin(invocation, flags, &session);
     }
-    let status = session.raw_json("GET", ATTEMPT, None);
-    let status = status
-        .map_err(|error| invocation.report_api_error("Error getting root generation status", &error))?;
-    if invocation.flags.bool("status") {
-        return Ok(print(invocation, &status));
+    let status = session.raw_json("GET", ATTEMPT, None).context("Error getting root generation status")?;
+    if flags.status {
+        return print(invocation, &status);
     }
     if status["started"] != true {
         let program = invocation.program.command();
         let text = format!(
             "No root generation is in progress. Start a root generation by running \"{program} operator generate-root -init\"."
         );
-        return Err(invocation.fail(&text));
+        return Err(Error::new(text));
     }
     let running = status["nonce"].as_str().unwrap_or_default();
-    let prompt = Prompt { operation: "Operation", key: "Unseal Key or Recovery Key", running };
+    let prompt = Prompt {
+        operation: "Operation",
+        key: "Unseal Key or Recovery Key",
+        running,
+        nonce: flags.nonce.as_deref(),
+    };
     let response = enter_key(invocation, &prompt, "Error posting unseal key", |body| {
         session.raw_json("PUT", "sys/generate-root/update", Some(body))
     })?;
-    Ok(print(invocation, &response))
+    print(invocation, &response)
 }
 
-fn begin(invocation: &mut Invocation<'_, '_>, session: &Session) -> Outcome {
-    let otp = Zeroizing::new(invocation.flags.text("otp").unwrap_or_default().to_owned());
-    let key = invocation.flags.text("pgp-key").map(pgp_key).transpose();
-    let key = key.map_err(|why| invocation.fail(&why))?.unwrap_or_default();
+fn begin(invocation: &mut Invocation<'_, '_>, flags: &GenerateRootFlags, session: &Session) -> Outcome {
+    let otp = Zeroizing::new(flags.otp.clone());
+    let key = flags.pgp_key.as_deref().map(pgp_key).transpose()?.unwrap_or_default();
     let makes_otp = otp.is_empty() && key.is_empty();
     let body = json!({ "otp": *otp, "pgp_key": key });
     let status = session.raw_json("PUT", ATTEMPT, Some(&body));
     wipe(body);
-    let status =
-        status.map_err(|error| invocation.report_api_error("Error initializing root generation", &error))?;
+    let status = status.context("Error initializing root generation")?;
     if makes_otp && invocation.format == Format::Table {
         let text = "A One-Time-Password has been generated for you and is shown in the OTP field. You will need this \
                     value to decode the resulting root token, so keep it safe.";
         invocation.ui.warn(&wrap(text, 0));
     }
-    Ok(print(invocation, &status))
+    print(invocation, &status)
 }
 
-fn decode(invocation: &mut Invocation<'_, '_>) -> Outcome {
-    let encoded = invocation.flags.text("decode").unwrap_or_default().trim().trim_end_matches('=').to_owned();
-    let otp = Zeroizing::new(invocation.flags.text("otp").unwrap_or_default().trim().to_owned());
+fn decode(invocation: &mut Invocation<'_, '_>, flags: &GenerateRootFlags) -> Outcome {
+    let encoded = flags.decode.as_deref().unwrap_or_default().trim().trim_end_matches('=').to_owned();
+    let otp = Zeroizing::new(flags.otp.trim().to_owned());
     if otp.is_empty() {
-        return Err(invocation.fail("Missing otp: use -otp to supply it"));
+        return Err(Error::new("Missing otp: use -otp to supply it"));
     }
     match decode_token(&encoded, &otp) {
-        Ok(token) => Ok(print_value(invocation, "token", &token)),
-        Err(why) => Err(invocation.fail(&format!("Error decoding root token: {why}"))),
+        Ok(token) => print_value(invocation, "token", &token),
+        Err(why) => Err(Error::new(format!("Error decoding root token: {why}"))),
     }
 }
 
@@ -116,7 +117,7 @@ fn decode_token(encoded: &str, otp: &str) -> Result<Zeroizing<String>, String> {
     token.map(Zeroizing::new).ok_or_else(|| "the one-time password is wrong".to_owned())
 }
 
-fn print_value(invocation: &mut Invocation<'_, '_>, name: &'static str, value: &str) -> i32 {
+fn print_value(invocation: &mut Invocation<'_, '_>, name: &'static str, value: &str) -> Outcome {
     let (ui, format) = invocation.printer();
     if format == Format::Table {
         let value = Value::from(value);
@@ -125,11 +126,11 @@ fn print_value(invocation: &mut Invocation<'_, '_>, name: &'static str, value: &
     output::print(ui, format, Document::object([(name, Value::from(value))]))
 }
 
-fn print(invocation: &mut Invocation<'_, '_>, status: &Value) -> i32 {
+fn print(invocation: &mut Invocation<'_, '_>, status: &Value) -> Outcome {
     let (ui, format) = invocation.printer();
     if format == Format::Table {
         ui.output(&rows(status));
-        return 0;
+        return Ok(());
     }
     let fields = [
         "nonce",

@@ -5,80 +5,55 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 
 use crate::{
-    cli::{Document, Flag, Format, Invocation, Kind, Outcome, Session, data, output, ui::wrap},
+    cli::{
+        CommaList, Context, Document, Format, Invocation, Outcome, Session, data, exit, flags, output,
+        ui::wrap,
+    },
     core::node::REACHES_NO_MEMBER,
 };
 
-pub const FLAGS: &[Flag] = &[
-    Flag::new("key-shares", Kind::Int, "Number of unseal key shares; 5 by default."),
-    Flag::new("key-threshold", Kind::Int, "Number of key shares that unseal a node; 3 by default."),
-    Flag::new(
-        "pgp-keys",
-        Kind::CommaList,
-        "Files with PGP public keys to encrypt the shares with, one for each.",
-    ),
-    Flag::new("root-token-pgp-key", Kind::Text, "File with a PGP public key to encrypt the root token with."),
-    Flag::new(
-        "recovery-shares",
-        Kind::Int,
-        "Number of recovery key shares, for clusters with auto-unseal; 5 by default.",
-    ),
-    Flag::new(
-        "recovery-threshold",
-        Kind::Int,
-        "Number of recovery key shares that are required; 3 by default.",
-    ),
-    Flag::new(
-        "break-glass-shares",
-        Kind::Int,
-        "Number of break-glass keys, which unseal a node if no seal works; none by default.",
-    ),
-    Flag::new(
-        "break-glass-threshold",
-        Kind::Int,
-        "Number of break-glass keys that unseal a node; 3 by default.",
-    ),
-    Flag::new(
-        "recovery-pgp-keys",
-        Kind::CommaList,
-        "Files with PGP public keys to encrypt the recovery shares with.",
-    ),
-    Flag::new(
-        "break-glass-pgp-keys",
-        Kind::CommaList,
-        "Files with PGP public keys to encrypt the break-glass shares with.",
-    ),
-    Flag::new("yes", Kind::Bool, "Do not ask for confirmation if other nodes do not respond."),
-    Flag::new(
-        "status",
-        Kind::Bool,
-        "Only check whether the vault is initialized. The exit code is 0 if it is, otherwise 2.",
-    ),
-];
+flags! {
+    /// Flags of `operator init`.
+    pub struct InitFlags {
+        key_shares: i64 => "Number of unseal key shares; 5 by default.",
+        key_threshold: i64 => "Number of key shares that unseal a node; 3 by default.",
+        pgp_keys: CommaList => "Files with PGP public keys to encrypt the shares with, one for each.",
+        root_token_pgp_key: Option<String> => "File with a PGP public key to encrypt the root token with.",
+        recovery_shares: i64 => "Number of recovery key shares, for clusters with auto-unseal; 5 by default.",
+        recovery_threshold: i64 => "Number of recovery key shares that are required; 3 by default.",
+        break_glass_shares: i64 =>
+            "Number of break-glass keys, which unseal a node if no seal works; none by default.",
+        break_glass_threshold: i64 => "Number of break-glass keys that unseal a node; 3 by default.",
+        recovery_pgp_keys: CommaList => "Files with PGP public keys to encrypt the recovery shares with.",
+        break_glass_pgp_keys: CommaList =>
+            "Files with PGP public keys to encrypt the break-glass shares with.",
+        yes: bool => "Do not ask for confirmation if other nodes do not respond.",
+        status: bool =>
+            "Only check whether the vault is initialized. The exit code is 0 if it is, otherwise 2.",
+    }
+}
 
-pub fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
+pub fn run(invocation: &mut Invocation<'_, '_>, flags: &InitFlags) -> Outcome {
     invocation.expect_args(0)?;
     let session = invocation.session()?;
     // `-output-curl-string` applies to the init request, not to this one.
-    let status = session.preflight("sys/seal-status");
-    let status = status.map_err(|error| invocation.report_api_error("", &error))?;
+    let status = session.preflight("sys/seal-status").context("")?;
     let status: Value = serde_json::from_slice(&status.body).unwrap_or_default();
-    if invocation.flags.bool("status") {
+    if flags.status {
         return print_status(invocation, &session);
     }
-    confirm_isolated_node(invocation, &status)?;
+    confirm_isolated_node(invocation, flags, &status)?;
     let recovery = status.get("recovery_seal").and_then(Value::as_bool).unwrap_or(false);
-    let body = body(invocation, recovery)?;
-    let response = session.raw_json("PUT", "sys/init", Some(&body));
-    let response = response.map_err(|error| invocation.report_api_error("Error initializing", &error))?;
-    let keys = InitKeys::of(invocation, &response);
+    let body = body(flags, recovery)?;
+    let response = session.raw_json("PUT", "sys/init", Some(&body)).context("Error initializing")?;
+    let keys = InitKeys::of(flags, &response);
     if invocation.format == Format::Table {
         let text = keys.text(invocation.program.command());
         invocation.ui.output(&text);
-        return Ok(0);
+        return Ok(());
     }
     let (ui, format) = invocation.printer();
-    Ok(output::print(ui, format, keys.document()))
+    output::print(ui, format, keys.document())
 }
 
 /// Warns if the node is empty and no `retry_join` address responds.
@@ -86,74 +61,66 @@ pub fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
 ///
 /// Asks for confirmation only on a terminal.
 /// A script may initialize the first node before it starts the others.
-fn confirm_isolated_node(invocation: &mut Invocation<'_, '_>, status: &Value) -> Result<(), i32> {
+fn confirm_isolated_node(invocation: &mut Invocation<'_, '_>, flags: &InitFlags, status: &Value) -> Outcome {
     let warnings = status.get("warnings").and_then(Value::as_array).into_iter().flatten();
     let mut warnings = warnings.filter_map(Value::as_str);
     let Some(warning) = warnings.find(|warning| warning.contains(REACHES_NO_MEMBER)) else { return Ok(()) };
     invocation.ui.warn(&wrap(&format!("WARNING! {warning}"), 0));
-    invocation.confirm("This initializes a new, empty vault.")
+    invocation.confirm(flags.yes, "This initializes a new, empty vault.")
 }
 
 fn print_status(invocation: &mut Invocation<'_, '_>, session: &Session) -> Outcome {
-    let response = session.raw_json("GET", "sys/init", None);
-    let response = response
-        .map_err(|error| invocation.report_api_error("Error checking initialization status", &error))?;
+    let response =
+        session.raw_json("GET", "sys/init", None).context("Error checking initialization status")?;
     let initialized = response.get("initialized").and_then(Value::as_bool).unwrap_or(false);
     let (ui, format) = invocation.printer();
     if format == Format::Table {
         ui.output(if initialized { "Vault is initialized" } else { "Vault is not initialized" });
     } else {
-        output::print(ui, format, Document::object([("Initialized", initialized)]));
+        let printed = output::print(ui, format, Document::object([("Initialized", initialized)]));
+        invocation.report(printed);
     }
-    Ok(if initialized { 0 } else { 2 })
+    exit(if initialized { 0 } else { 2 })
 }
 
 /// Returns the body of the init request. Missing numbers get the defaults for the type of seal.
-fn body(invocation: &mut Invocation<'_, '_>, recovery: bool) -> Result<Value, i32> {
-    let flags = &invocation.flags;
-    let count = |flag: &str, default: i64| match flags.int(flag) {
-        None | Some(0) => default,
-        Some(count) => count,
-    };
-    let given = |flag: &str| flags.int(flag).unwrap_or(0);
+fn body(flags: &InitFlags, recovery: bool) -> Outcome<Value> {
+    let count = |given: i64, default: i64| if given == 0 { default } else { given };
     let (shares, threshold) = if recovery {
-        (given("key-shares"), given("key-threshold"))
+        (flags.key_shares, flags.key_threshold)
     } else {
-        (count("key-shares", 5), count("key-threshold", 3))
+        (count(flags.key_shares, 5), count(flags.key_threshold, 3))
     };
     let (recovery_shares, recovery_threshold) = if recovery {
-        (count("recovery-shares", 5), count("recovery-threshold", 3))
+        (count(flags.recovery_shares, 5), count(flags.recovery_threshold, 3))
     } else {
-        (given("recovery-shares"), given("recovery-threshold"))
+        (flags.recovery_shares, flags.recovery_threshold)
     };
-    let break_glass = given("break-glass-shares");
-    let body = (|| {
-        let read_keys = |flag: &str, counts: [&str; 2], shares: i64| {
-            let keys = pgp_keys(&flags.list(flag))?;
-            check_pgp_key_count(&keys, counts, shares).map(|()| keys)
-        };
-        let mut body = json!({
-            "secret_shares": shares,
-            "secret_threshold": threshold,
-            "stored_shares": 0,
-            "pgp_keys": read_keys("pgp-keys", ["key-shares", "key-threshold"], shares)?,
-            "recovery_shares": recovery_shares,
-            "recovery_threshold": recovery_threshold,
-            "recovery_pgp_keys": read_keys("recovery-pgp-keys", ["recovery-shares", "recovery-threshold"], recovery_shares)?,
-            "root_token_pgp_key": flags.text("root-token-pgp-key").map(pgp_key).transpose()?.unwrap_or_default(),
-        });
-        if break_glass > 0 {
-            body["break_glass_shares"] = break_glass.into();
-            body["break_glass_threshold"] = count("break-glass-threshold", break_glass.min(3)).into();
-            body["break_glass_pgp_keys"] = read_keys(
-                "break-glass-pgp-keys",
-                ["break-glass-shares", "break-glass-threshold"],
-                break_glass,
-            )?;
-        }
-        Ok(body)
-    })();
-    body.map_err(|why: String| invocation.fail(&why))
+    let break_glass = flags.break_glass_shares;
+    let read_keys = |files: &CommaList, counts: [&str; 2], shares: i64| {
+        let keys = pgp_keys(&files.0)?;
+        check_pgp_key_count(&keys, counts, shares).map(|()| keys)
+    };
+    let mut body = json!({
+        "secret_shares": shares,
+        "secret_threshold": threshold,
+        "stored_shares": 0,
+        "pgp_keys": read_keys(&flags.pgp_keys, ["key-shares", "key-threshold"], shares)?,
+        "recovery_shares": recovery_shares,
+        "recovery_threshold": recovery_threshold,
+        "recovery_pgp_keys": read_keys(&flags.recovery_pgp_keys, ["recovery-shares", "recovery-threshold"], recovery_shares)?,
+        "root_token_pgp_key": flags.root_token_pgp_key.as_deref().map(pgp_key).transpose()?.unwrap_or_default(),
+    });
+    if break_glass > 0 {
+        body["break_glass_shares"] = break_glass.into();
+        body["break_glass_threshold"] = count(flags.break_glass_threshold, break_glass.min(3)).into();
+        body["break_glass_pgp_keys"] = read_keys(
+            &flags.break_glass_pgp_keys,
+            ["break-glass-shares", "break-glass-threshold"],
+            break_glass,
+        )?;
+    }
+    Ok(body)
 }
 
 /// Checks that there is one PGP key for each key share.
@@ -175,7 +142,7 @@ pub(super) fn check_pgp_key_count(keys: &Value, flags: [&str; 2], shares: i64) -
 }
 
 /// Reads PGP public keys from files, and returns them in base64. Null if there are no files.
-pub(super) fn pgp_keys(files: &[&str]) -> Result<Value, String> {
+pub(super) fn pgp_keys(files: &[String]) -> Result<Value, String> {
     if files.is_empty() {
         return Ok(Value::Null);
     }
@@ -209,23 +176,23 @@ struct InitKeys<'a> {
 }
 
 impl<'a> InitKeys<'a> {
-    fn of(invocation: &Invocation<'_, '_>, response: &'a Value) -> InitKeys<'a> {
+    fn of(flags: &InitFlags, response: &'a Value) -> InitKeys<'a> {
         let count =
             |list: &str| response.get(list).and_then(Value::as_array).map_or(0, |keys| keys.len() as i64);
-        let threshold = |flag: &str, shares: i64| match invocation.flags.int(flag) {
+        let threshold = |given: i64, shares: i64| match given {
             _ if shares == 0 => 0,
-            None | Some(0) => 3,
-            Some(threshold) => threshold,
+            0 => 3,
+            threshold => threshold,
         };
         let (shares, recovery_shares) = (count("keys"), count("recovery_keys"));
         let break_glass = count("break_glass_keys");
         InitKeys {
             response,
             shares,
-            threshold: threshold("key-threshold", shares),
+            threshold: threshold(flags.key_threshold, shares),
             recovery_shares,
-            recovery_threshold: threshold("recovery-threshold", recovery_shares),
-            break_glass_threshold: threshold("break-glass-threshold", break_glass).min(break_glass),
+            recovery_threshold: threshold(flags.recovery_threshold, recovery_shares),
+            break_glass_threshold: threshold(flags.break_glass_threshold, break_glass).min(break_glass),
         }
     }
 

@@ -3,7 +3,7 @@
 use serde_json::{Map, Value};
 
 use crate::{
-    cli::{Document, Format, Invocation, Outcome, Session, output},
+    cli::{Context, Document, Format, Invocation, Outcome, Session, output},
     logical::Timestamp,
 };
 
@@ -17,8 +17,7 @@ pub fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
 pub fn rotate(invocation: &mut Invocation<'_, '_>) -> Outcome {
     invocation.expect_args(0)?;
     let session = invocation.session()?;
-    let response = session.send("PUT", "sys/rotate", None);
-    response.map_err(|error| invocation.report_api_error("Error rotating key", &error))?;
+    session.send("PUT", "sys/rotate", None).context("Error rotating key")?;
     if invocation.format == Format::Table {
         invocation.ui.output("Success! Rotated key\n");
     }
@@ -26,18 +25,16 @@ pub fn rotate(invocation: &mut Invocation<'_, '_>) -> Outcome {
 }
 
 fn show(invocation: &mut Invocation<'_, '_>, session: &Session) -> Outcome {
-    let response = session.read("sys/key-status", &[]);
-    let response =
-        response.map_err(|error| invocation.report_api_error("Error reading key status", &error))?;
+    let response = session.read("sys/key-status", &[]).context("Error reading key status")?;
     let status = response.and_then(|secret| secret.data).unwrap_or_default();
     let (ui, format) = invocation.printer();
     if format == Format::Table {
         ui.output(&table(&status));
-        return Ok(0);
+        return Ok(());
     }
     let fields = ["term", "install_time", "encryptions"];
     let fields = fields.map(|key| (key, status.get(key).cloned().unwrap_or_default()));
-    Ok(output::print(ui, format, Document::object(fields)))
+    output::print(ui, format, Document::object(fields))
 }
 
 fn table(status: &Map<String, Value>) -> String {

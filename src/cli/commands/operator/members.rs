@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use crate::{
-    cli::{Document, Format, Invocation, Outcome, output},
+    cli::{Context, Document, Format, Invocation, Outcome, output},
     logical::Timestamp,
 };
 
@@ -11,18 +11,16 @@ use crate::{
 pub fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
     invocation.expect_args(0)?;
     let session = invocation.session()?;
-    let response = session.raw_json("GET", "sys/ha-status", None);
-    let response =
-        response.map_err(|error| invocation.report_api_error("Error reading HA status", &error))?;
+    let response = session.raw_json("GET", "sys/ha-status", None).context("Error reading HA status")?;
     let nodes = response.get("nodes").or_else(|| response.get("data")?.get("nodes"));
     let nodes = nodes.and_then(Value::as_array).cloned().unwrap_or_default();
     let (ui, format) = invocation.printer();
     if format == Format::Table {
         ui.output(&table(&nodes));
-        return Ok(0);
+        return Ok(());
     }
     let nodes = nodes.iter().map(document).collect();
-    Ok(output::print(ui, format, Document::object([("Nodes", Document::List(nodes))])))
+    output::print(ui, format, Document::object([("Nodes", Document::List(nodes))]))
 }
 
 fn table(nodes: &[Value]) -> String {

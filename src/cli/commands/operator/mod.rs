@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 use zeroize::Zeroizing;
 
 use self::raft::{autopilot, cluster_keys, rebuild, recover, restore, snapshot};
-use crate::cli::{Command, Invocation, RequestError, ui::wrap};
+use crate::cli::{Command, Error, Invocation, NoFlags, Outcome, RequestError, WithFlags, ui::wrap};
 
 /// Definitions of `operator` and its subcommands.
 pub const COMMANDS: &[Command] = &[
@@ -34,8 +34,7 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "Initializes a cluster",
         about: "Initializes a cluster: generates its keys, and prints the unseal keys and the initial root \
                 token. They are printed only once. Initialize one node; the others join it.",
-        flags: init::FLAGS,
-        run: Some(init::run),
+        run: Some(&WithFlags(init::run)),
         ..Command::DEFAULT
     },
     Command {
@@ -47,8 +46,7 @@ pub const COMMANDS: &[Command] = &[
                 -cluster, the command asks until there are enough keys. Then it shows the other members with \
                 the fingerprints of their TLS keys, and unseals them after you confirm. The exit code is 2 \
                 if a member is still sealed.\n\n    $ {program} operator unseal -cluster",
-        flags: unseal::FLAGS,
-        run: Some(unseal::run),
+        run: Some(&WithFlags(unseal::run)),
         ..Command::DEFAULT
     },
     Command {
@@ -58,7 +56,7 @@ pub const COMMANDS: &[Command] = &[
         about: "Checks one unseal, recovery or break-glass key without unsealing anything. It needs no other \
                 key. Without KEY, the command asks for it. The exit code is 0 if the key is valid, otherwise \
                 2.",
-        run: Some(verify_share::run),
+        run: Some(&NoFlags(verify_share::run)),
         ..Command::DEFAULT
     },
     Command {
@@ -66,7 +64,7 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "Seals a node",
         about: "Seals the node at the address. It discards its keys and serves no data until it is unsealed \
                 again.",
-        run: Some(seal::run),
+        run: Some(&NoFlags(seal::run)),
         ..Command::DEFAULT
     },
     Command {
@@ -75,7 +73,7 @@ pub const COMMANDS: &[Command] = &[
         about: "Makes the active node transfer leadership to another one. The address can be that of any \
                 node. Clients get no errors. If no other node can take over, the command fails and prints \
                 the reason for each node.",
-        run: Some(step_down::run),
+        run: Some(&NoFlags(step_down::run)),
         ..Command::DEFAULT
     },
     Command {
@@ -85,8 +83,7 @@ pub const COMMANDS: &[Command] = &[
                 losing the quorum or the last node that serves. Otherwise it prints the reason. The exit \
                 code is 0 if it can be stopped, 2 if not, and 1 if this is unknown.\n\n    $ {program} \
                 operator safe-to-stop && systemctl restart keystead",
-        flags: step_down::SAFE_FLAGS,
-        run: Some(step_down::safe_to_stop),
+        run: Some(&WithFlags(step_down::safe_to_stop)),
         ..Command::DEFAULT
     },
     Command {
@@ -100,7 +97,7 @@ pub const COMMANDS: &[Command] = &[
         name: "operator break-glass status",
         synopsis: "Shows whether break-glass keys exist",
         about: "Shows whether break-glass keys exist, their number, and their generation.",
-        run: Some(break_glass::status),
+        run: Some(&NoFlags(break_glass::status)),
         ..Command::DEFAULT
     },
     Command {
@@ -112,8 +109,7 @@ pub const COMMANDS: &[Command] = &[
                 or without KEY at a prompt. The last holder gets the new keys. They are printed only \
                 once.\n\n    $ {program} operator break-glass enable -init -break-glass-shares=5 \
                 -break-glass-threshold=3\n    $ {program} operator break-glass enable",
-        flags: break_glass::ENABLE_FLAGS,
-        run: Some(break_glass::enable),
+        run: Some(&WithFlags(break_glass::enable)),
         ..Command::DEFAULT
     },
     Command {
@@ -123,15 +119,14 @@ pub const COMMANDS: &[Command] = &[
         about: "Deletes the break-glass keys and replaces the root key, so that old copies of the keys \
                 cannot decrypt new data. Start with -init. Then enter recovery keys, as for \"operator \
                 break-glass enable\".",
-        flags: break_glass::DISABLE_FLAGS,
-        run: Some(break_glass::disable),
+        run: Some(&WithFlags(break_glass::disable)),
         ..Command::DEFAULT
     },
     Command {
         name: "operator key-status",
         synopsis: "Shows the term of the encryption key",
         about: "Shows the term and the age of the key that encrypts new data.",
-        run: Some(key_status::run),
+        run: Some(&NoFlags(key_status::run)),
         ..Command::DEFAULT
     },
     Command {
@@ -139,7 +134,7 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "Rotates the encryption key",
         about: "Creates a new key for encrypting new data. Old data stay readable. Unseal keys and tokens do \
                 not change.",
-        run: Some(key_status::rotate),
+        run: Some(&NoFlags(key_status::rotate)),
         ..Command::DEFAULT
     },
     Command {
@@ -152,8 +147,7 @@ pub const COMMANDS: &[Command] = &[
                 -verify\n    $ {program} operator rekey -nonce=NONCE\n    $ {program} operator rekey -verify \
                 -nonce=NONCE\n\nWith -verify, the current keys stay valid until the new ones have been \
                 entered too. So you keep access if a new key gets lost.",
-        flags: rekey::FLAGS,
-        run: Some(rekey::run),
+        run: Some(&WithFlags(rekey::run)),
         ..Command::DEFAULT
     },
     Command {
@@ -164,15 +158,14 @@ pub const COMMANDS: &[Command] = &[
                 auto-unseal. The token is encoded with a one-time password or encrypted with a PGP \
                 key.\n\n    $ {program} operator generate-root -init\n    $ {program} operator generate-root \
                 -nonce=NONCE\n    $ {program} operator generate-root -decode=TOKEN -otp=PASSWORD",
-        flags: generate_root::FLAGS,
-        run: Some(generate_root::run),
+        run: Some(&WithFlags(generate_root::run)),
         ..Command::DEFAULT
     },
     Command {
         name: "operator members",
         synopsis: "Lists the active node and the standby nodes",
         about: "Lists the active node and the standby nodes, with the time of the last contact.",
-        run: Some(members::run),
+        run: Some(&NoFlags(members::run)),
         ..Command::DEFAULT
     },
     Command {
@@ -181,11 +174,10 @@ pub const COMMANDS: &[Command] = &[
         about: "Checks the environment of a server with this configuration: files, data directory, ports, \
                 certificates, disk, clock and limits. It changes nothing. The exit code is 0 if all checks \
                 pass, 1 after a failure, 2 after a warning, and 3 if the command line is invalid.",
-        flags: diagnose::FLAGS,
         calls_api: false,
         has_format_flag: true,
         usage_error_code: diagnose::USAGE_ERROR_CODE,
-        run: Some(diagnose::run),
+        run: Some(&WithFlags(diagnose::run)),
         ..Command::DEFAULT
     },
     Command {
@@ -209,8 +201,7 @@ pub const COMMANDS: &[Command] = &[
                 \x20   restore           all disks are lost, and a snapshot is restored\n\
                 \x20   all               all of them, in about two minutes\n\
                 \x20   history           prints the results of earlier runs",
-        flags: drill::FLAGS,
-        run: Some(drill::run),
+        run: Some(&WithFlags(drill::run)),
         ..Command::DEFAULT
     },
     Command {
@@ -223,7 +214,7 @@ pub const COMMANDS: &[Command] = &[
         name: "operator raft list-peers",
         synopsis: "Lists the members",
         about: "Lists the members of the cluster and shows the leader.",
-        run: Some(raft::list_peers),
+        run: Some(&NoFlags(raft::list_peers)),
         ..Command::DEFAULT
     },
     Command {
@@ -232,8 +223,7 @@ pub const COMMANDS: &[Command] = &[
         about: "Compares the data of all members at the same log index, without interrupting them. Sealed \
                 members are included. The exit code is 0 if all are equal, and 2 if one differs or does not \
                 answer. With -scrub, each member first reads all its data from disk.",
-        flags: raft::VERIFY_FLAGS,
-        run: Some(raft::verify),
+        run: Some(&WithFlags(raft::verify)),
         ..Command::DEFAULT
     },
     Command {
@@ -241,7 +231,7 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "Shows the TLS keys of the members",
         about: "Shows the TLS keys of the cluster port and the CA that signed them: fingerprint, age, and \
                 the state of a rotation.",
-        run: Some(cluster_keys::status),
+        run: Some(&NoFlags(cluster_keys::status)),
         ..Command::DEFAULT
     },
     Command {
@@ -251,8 +241,7 @@ pub const COMMANDS: &[Command] = &[
                 key after all others know it. The rotation waits for members that are sealed or stopped, \
                 unless you remove them. With -ca, the CA is replaced too. An automatic rotation runs every \
                 30 days (sys/storage/raft/keys/config).",
-        flags: cluster_keys::ROTATE_FLAGS,
-        run: Some(cluster_keys::rotate),
+        run: Some(&WithFlags(cluster_keys::rotate)),
         ..Command::DEFAULT
     },
     Command {
@@ -260,8 +249,7 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "Removes a member",
         arguments: "[options] ID",
         about: "Removes a member from the cluster by its node ID.",
-        flags: raft::REMOVE_FLAGS,
-        run: Some(raft::remove_peer),
+        run: Some(&WithFlags(raft::remove_peer)),
         ..Command::DEFAULT
     },
     Command {
@@ -269,7 +257,7 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "Makes a member a voter",
         arguments: "[options] ID",
         about: "Makes a non-voter a voter as soon as it has all data. ID is its node ID.",
-        run: Some(raft::promote),
+        run: Some(&NoFlags(raft::promote)),
         ..Command::DEFAULT
     },
     Command {
@@ -278,7 +266,7 @@ pub const COMMANDS: &[Command] = &[
         arguments: "[options] ID",
         about: "Makes a voter a non-voter, which still replicates all data. ID is its node ID. The leader \
                 first transfers leadership.",
-        run: Some(raft::demote),
+        run: Some(&NoFlags(raft::demote)),
         ..Command::DEFAULT
     },
     Command {
@@ -291,22 +279,21 @@ pub const COMMANDS: &[Command] = &[
         name: "operator raft autopilot state",
         synopsis: "Shows the health of the members",
         about: "Shows the health of the members according to the leader.",
-        run: Some(autopilot::state),
+        run: Some(&NoFlags(autopilot::state)),
         ..Command::DEFAULT
     },
     Command {
         name: "operator raft autopilot get-config",
         synopsis: "Shows the configuration of autopilot",
         about: "Shows the configuration of autopilot.",
-        run: Some(autopilot::get_config),
+        run: Some(&NoFlags(autopilot::get_config)),
         ..Command::DEFAULT
     },
     Command {
         name: "operator raft autopilot set-config",
         synopsis: "Changes the configuration of autopilot",
         about: "Changes the given options of the configuration of autopilot.",
-        flags: autopilot::SET_FLAGS,
-        run: Some(autopilot::set_config),
+        run: Some(&WithFlags(autopilot::set_config)),
         ..Command::DEFAULT
     },
     Command {
@@ -314,8 +301,7 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "Joins a node to a cluster",
         arguments: "[options] [LEADER-API-ADDRESS]",
         about: "Joins the node at the address to the cluster of the node at LEADER-API-ADDRESS.",
-        flags: raft::JOIN_FLAGS,
-        run: Some(raft::join),
+        run: Some(&WithFlags(raft::join)),
         ..Command::DEFAULT
     },
     Command {
@@ -331,7 +317,7 @@ pub const COMMANDS: &[Command] = &[
         arguments: "[options] FILE",
         about: "Saves all data of the cluster to a file, still encrypted. Any unsealed node can do this \
                 without interruption. FILE appears only after it is complete.",
-        run: Some(snapshot::save),
+        run: Some(&NoFlags(snapshot::save)),
         ..Command::DEFAULT
     },
     Command {
@@ -347,8 +333,7 @@ pub const COMMANDS: &[Command] = &[
                 same seal or -shares.\n\nIf the node is not initialized, enter the unseal keys of \
                 the snapshot with \"operator unseal\" afterwards. The node then leads a new cluster with the \
                 restored data, and other nodes can join it.",
-        flags: restore::FLAGS,
-        run: Some(restore::run),
+        run: Some(&WithFlags(restore::run)),
         ..Command::DEFAULT
     },
     Command {
@@ -358,7 +343,7 @@ pub const COMMANDS: &[Command] = &[
         about: "Reads a whole snapshot and shows its metadata. This works offline and needs no keys.",
         calls_api: false,
         has_format_flag: true,
-        run: Some(snapshot::inspect),
+        run: Some(&NoFlags(snapshot::inspect)),
         ..Command::DEFAULT
     },
     Command {
@@ -370,10 +355,9 @@ pub const COMMANDS: &[Command] = &[
                 cluster created the snapshot, and that these keys can restore it. It works offline and \
                 neither stores nor prints decrypted data.\n\n    $ {program} operator raft snapshot verify \
                 -deep backup.snap",
-        flags: snapshot::VERIFY_FLAGS,
         calls_api: false,
         has_format_flag: true,
-        run: Some(snapshot::verify),
+        run: Some(&WithFlags(snapshot::verify)),
         ..Command::DEFAULT
     },
     Command {
@@ -385,9 +369,8 @@ pub const COMMANDS: &[Command] = &[
                 -config=/etc/keystead/config.hcl\n\nThe command first asks the other members whether the \
                 cluster has a leader without this node. If none confirms this, the node may have the only \
                 copy of the data, and -force is required.",
-        flags: rebuild::FLAGS,
         calls_api: false,
-        run: Some(rebuild::run),
+        run: Some(&WithFlags(rebuild::run)),
         ..Command::DEFAULT
     },
     Command {
@@ -402,9 +385,8 @@ pub const COMMANDS: &[Command] = &[
                 {program} operator raft recover -config=/etc/keystead/config.hcl -from=n2.json\n\nRun the \
                 recovery on only one node. Make sure that lost nodes do not start again before their data \
                 are deleted.",
-        flags: recover::FLAGS,
         calls_api: false,
-        run: Some(recover::run),
+        run: Some(&WithFlags(recover::run)),
         ..Command::DEFAULT
     },
 ];
@@ -420,6 +402,8 @@ struct Prompt<'a> {
     key: &'a str,
     /// Nonce of the operation that is in progress.
     running: &'a str,
+    /// The flag `-nonce`.
+    nonce: Option<&'a str>,
 }
 
 /// Reads a key share and sends it with `send`.
@@ -429,9 +413,9 @@ fn enter_key<T>(
     prompt: &Prompt<'_>,
     doing: &str,
     send: impl Fn(&Value) -> Result<T, RequestError>,
-) -> Result<T, i32> {
+) -> Outcome<T> {
     retry_rejected_key(invocation, doing, |invocation| {
-        let (key, nonce) = read_key(invocation, prompt.operation, prompt.key, prompt.running)?;
+        let (key, nonce) = read_key(invocation, prompt)?;
         let body = json!({ "key": key.trim(), "nonce": nonce });
         let response = send(&body);
         wipe(body);
@@ -444,19 +428,17 @@ fn enter_key<T>(
 fn retry_rejected_key<T>(
     invocation: &mut Invocation<'_, '_>,
     doing: &str,
-    mut enter: impl FnMut(&mut Invocation<'_, '_>) -> Result<Result<T, RequestError>, i32>,
-) -> Result<T, i32> {
+    mut enter: impl FnMut(&mut Invocation<'_, '_>) -> Outcome<Result<T, RequestError>>,
+) -> Outcome<T> {
     let typed = invocation.args.is_empty();
     let mut left = if typed { ATTEMPTS } else { 1 };
     loop {
         left -= 1;
         match enter(invocation)? {
             Ok(response) => return Ok(response),
+            Err(error) if left == 0 || error.status() != Some(400) => return Err(Error::api(doing, &error)),
             Err(error) => {
-                let code = invocation.report_api_error(doing, &error);
-                if left == 0 || error.status() != Some(400) {
-                    return Err(code);
-                }
+                invocation.report(Err(Error::api(doing, &error)));
             }
         }
     }
@@ -466,33 +448,29 @@ fn retry_rejected_key<T>(
 /// A key among the arguments requires `-nonce`.
 fn read_key(
     invocation: &mut Invocation<'_, '_>,
-    operation: &str,
-    share: &str,
-    running: &str,
-) -> Result<(Zeroizing<String>, String), i32> {
-    let given = invocation.flags.text("nonce").filter(|nonce| !nonce.is_empty()).map(str::to_owned);
+    prompt: &Prompt<'_>,
+) -> Outcome<(Zeroizing<String>, String)> {
+    let Prompt { operation, key: share, running, nonce } = *prompt;
+    let given = nonce.filter(|nonce| !nonce.is_empty()).map(str::to_owned);
     let missing = "Missing nonce value: specify it via the -nonce flag";
     let argument = invocation.args.first_mut().map(std::mem::take).map(Zeroizing::new);
     if let Some(argument) = argument {
-        let nonce = given.ok_or_else(|| invocation.fail(missing))?;
+        let nonce = given.ok_or_else(|| Error::new(missing))?;
         if *argument != "-" {
             return Ok((argument, nonce));
         }
         let input = invocation.ui.read_input();
-        let input =
-            input.map_err(|error| invocation.fail(&format!("Failed to read the key from stdin: {error}")))?;
+        let input = input.map_err(|error| format!("Failed to read the key from stdin: {error}"))?;
         let text = std::str::from_utf8(&input).map(|text| Zeroizing::new(text.trim().to_owned()));
-        return text
-            .map(|text| (text, nonce))
-            .map_err(|_| invocation.fail("The key on stdin is not valid UTF-8"));
+        return text.map(|text| (text, nonce)).map_err(|_| Error::new("The key on stdin is not valid UTF-8"));
     }
     let nonce = given.unwrap_or_else(|| running.to_owned());
     if nonce.is_empty() {
-        return Err(invocation.fail(missing));
+        return Err(Error::new(missing));
     }
     let name = share.to_lowercase();
-    if invocation.flags.bool("non-interactive") {
-        return Err(invocation.fail(&format!("Cannot ask for the {name} with -non-interactive set")));
+    if invocation.http.non_interactive {
+        return Err(Error::new(format!("Cannot ask for the {name} with -non-interactive set")));
     }
     let question = format!("{operation} nonce: {nonce}\n{share} (will be hidden): ");
     let key = invocation.ui.ask_hidden(&question, true).map_err(|error| {
@@ -500,7 +478,7 @@ fn read_key(
             "An error occurred attempting to ask for the {name}. You should run the command from a terminal. If this is \
              not an option, the key can be provided as the first argument, with -nonce. The raw error was:"
         );
-        invocation.fail(&format!("{}\n\n{error}", wrap(&text, 0)))
+        Error::new(format!("{}\n\n{error}", wrap(&text, 0)))
     })?;
     Ok((key, nonce))
 }

@@ -6,34 +6,9 @@ use super::{
     Prompt, enter_key,
     init::{check_pgp_key_count, pgp_keys},
 };
-use crate::cli::{Document, Flag, Format, Invocation, Kind, Outcome, Session, output, ui::wrap};
-
-pub const FLAGS: &[Flag] = &[
-    Flag::new("init", Kind::Bool, "Start the operation. The current keys are entered afterwards."),
-    Flag::new("cancel", Kind::Bool, "Cancel the operation and discard the keys entered so far."),
-    Flag::new("status", Kind::Bool, "Show the progress of the operation."),
-    Flag::new(
-        "verify",
-        Kind::Bool,
-        "With -init, require a verification of the new keys. Otherwise, the command applies to the verification.",
-    ),
-    Flag::new("key-shares", Kind::Int, "Number of new keys; 5 by default."),
-    Flag::new("key-threshold", Kind::Int, "Number of keys that are required; 3 by default."),
-    Flag::new("nonce", Kind::Text, "Nonce of the operation or of the verification."),
-    Flag::new(
-        "backup",
-        Kind::Bool,
-        "With -init and -pgp-keys, store a backup of the encrypted keys in the vault.",
-    ),
-    Flag::new("backup-retrieve", Kind::Bool, "Show the backup of the encrypted keys."),
-    Flag::new("backup-delete", Kind::Bool, "Delete the backup of the encrypted keys."),
-    Flag::new("target", Kind::Text, "Type of keys: barrier (default) or recovery."),
-    Flag::new(
-        "pgp-keys",
-        Kind::CommaList,
-        "Files with PGP public keys, one for each new key, which is encrypted with it.",
-    ),
-];
+use crate::cli::{
+    CommaList, Context, Document, Error, Format, Invocation, Outcome, Session, flags, output, ui::wrap,
+};
 
 const STATUS: [&str; 10] = [
     "nonce",
@@ -60,8 +35,8 @@ struct Target {
 }
 
 impl Target {
-    fn of(invocation: &mut Invocation<'_, '_>) -> Result<Self, i32> {
-        match invocation.flags.text("target").unwrap_or("barrier") {
+    fn of(name: &str) -> Outcome<Self> {
+        match name {
             "barrier" => Ok(Self {
                 base: "sys/rekey",
                 backup: "sys/rekey/backup",
@@ -74,10 +49,7 @@ impl Target {
                 share: "Recovery Key",
                 what: "recovery",
             }),
-            other => {
-                let text = format!("Unknown target: {other}. Use barrier or recovery");
-                Err(invocation.fail(&text))
-            }
+            other => Err(Error::new(format!("Unknown target: {other}. Use barrier or recovery"))),
         }
     }
 
@@ -86,76 +58,95 @@ impl Target {
     }
 }
 
-pub fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
+flags! {
+    /// Flags of `operator rekey`.
+    pub struct RekeyFlags {
+        init: bool => "Start the operation. The current keys are entered afterwards.",
+        cancel: bool => "Cancel the operation and discard the keys entered so far.",
+        status: bool => "Show the progress of the operation.",
+        verify: bool =>
+            "With -init, require a verification of the new keys. Otherwise, the command applies to the \
+             verification.",
+        key_shares: i64 => "Number of new keys; 5 by default.",
+        key_threshold: i64 => "Number of keys that are required; 3 by default.",
+        nonce: Option<String> => "Nonce of the operation or of the verification.",
+        backup: bool => "With -init and -pgp-keys, store a backup of the encrypted keys in the vault.",
+        backup_retrieve: bool => "Show the backup of the encrypted keys.",
+        backup_delete: bool => "Delete the backup of the encrypted keys.",
+        target: String = "barrier" => "Type of keys: barrier (default) or recovery.",
+        pgp_keys: CommaList =>
+            "Files with PGP public keys, one for each new key, which is encrypted with it.",
+    }
+}
+
+pub fn run(invocation: &mut Invocation<'_, '_>, flags: &RekeyFlags) -> Outcome {
     if invocation.args.len() > 1 {
         invocation.expect_args(1)?;
     }
-    let target = Target::of(invocation)?;
+    let target = Target::of(&flags.target)?;
     let session = invocation.session()?;
-    if invocation.flags.bool("backup-delete") || invocation.flags.bool("backup-retrieve") {
-        return backup(invocation, &session, target);
+    if flags.backup_delete || flags.backup_retrieve {
+        return backup(invocation, flags, &session, target);
     }
-    let flags = &invocation.flags;
-    let (init, verify) = (flags.bool("init"), flags.bool("verify"));
-    let (cancel, status) = (flags.bool("cancel"), flags.bool("status"));
-    match (init, cancel, status, verify) {
-        (true, ..) => begin(invocation, &session, target),
-        (_, true, _, true) => restart_verification(invocation, &session, target),
-        (_, true, ..) => cancelled(invocation, &session, target),
+    match (flags.init, flags.cancel, flags.status, flags.verify) {
+        (true, ..) => begin(invocation, flags, &session, target),
+        (_, true, _, true) => restart_verification(invocation, flags, &session, target),
+        (_, true, ..) => cancelled(invocation, flags, &session, target),
         (_, _, true, verify) => {
             let step = if verify { "verify" } else { "init" };
-            let status = read(invocation, &session, &target.path(step))?;
-            Ok(if verify { print_verification(invocation, &status) } else { print(invocation, &status) })
+            let status = read(&session, &target.path(step))?;
+            if verify { print_verification(invocation, &status) } else { print(invocation, &status) }
         }
-        (_, _, _, true) => verification(invocation, &session, target),
-        _ => update(invocation, &session, target),
+        (_, _, _, true) => verification(invocation, flags, &session, target),
+        _ => update(invocation, flags, &session, target),
     }
 }
 
-fn read(invocation: &mut Invocation<'_, '_>, session: &Session, path: &str) -> Result<Value, i32> {
-    let status = session.raw_json("GET", path, None);
-    status.map_err(|error| invocation.report_api_error("Error reading rekey status", &error))
+fn read(session: &Session, path: &str) -> Outcome<Value> {
+    session.raw_json("GET", path, None).context("Error reading rekey status")
 }
 
 /// Shows or deletes the backup of the encrypted keys.
-fn backup(invocation: &mut Invocation<'_, '_>, session: &Session, target: Target) -> Outcome {
+fn backup(
+    invocation: &mut Invocation<'_, '_>,
+    flags: &RekeyFlags,
+    session: &Session,
+    target: Target,
+) -> Outcome {
     let path = target.backup;
-    if invocation.flags.bool("backup-delete") {
-        let response = session.delete(path, &[]);
-        response.map_err(|error| invocation.report_api_error("Error deleting backed up keys", &error))?;
+    if flags.backup_delete {
+        session.delete(path, &[]).context("Error deleting backed up keys")?;
         invocation.ui.output("Success! Deleted backed up keys (if they existed)");
-        return Ok(0);
+        return Ok(());
     }
-    let response = session.read(path, &[]);
-    let response =
-        response.map_err(|error| invocation.report_api_error("Error retrieving backed up keys", &error))?;
+    let response = session.read(path, &[]).context("Error retrieving backed up keys")?;
     let Some(secret) = response else {
-        invocation.ui.error("No backed up keys found");
-        return Err(2);
+        return Err(Error::new("No backed up keys found").with_code(2));
     };
-    Ok(invocation.print(secret))
+    invocation.print(secret)
 }
 
-fn begin(invocation: &mut Invocation<'_, '_>, session: &Session, target: Target) -> Outcome {
-    let flags = &invocation.flags;
-    let count = |flag: &str, default: i64| flags.int(flag).filter(|count| *count != 0).unwrap_or(default);
-    let keys = pgp_keys(&flags.list("pgp-keys"));
-    let (shares, threshold) = (count("key-shares", 5), count("key-threshold", 3));
-    let (verify, backup) = (flags.bool("verify"), flags.bool("backup"));
-    let keys = keys.map_err(|why| invocation.fail(&why))?;
-    check_pgp_key_count(&keys, ["key-shares", "key-threshold"], shares)
-        .map_err(|why| invocation.fail(&why))?;
+fn begin(
+    invocation: &mut Invocation<'_, '_>,
+    flags: &RekeyFlags,
+    session: &Session,
+    target: Target,
+) -> Outcome {
+    let count = |given: i64, default: i64| if given == 0 { default } else { given };
+    let (shares, threshold) = (count(flags.key_shares, 5), count(flags.key_threshold, 3));
+    let keys = pgp_keys(&flags.pgp_keys.0)?;
+    check_pgp_key_count(&keys, ["key-shares", "key-threshold"], shares)?;
     let body = json!({
         "secret_shares": shares,
         "secret_threshold": threshold,
         "pgp_keys": keys,
-        "require_verification": verify,
-        "backup": backup,
+        "require_verification": flags.verify,
+        "backup": flags.backup,
     });
-    let status = session.raw_json("PUT", &target.path("init"), Some(&body));
-    let status = status.map_err(|error| invocation.report_api_error("Error initializing rekey", &error))?;
+    let status =
+        session.raw_json("PUT", &target.path("init"), Some(&body)).context("Error initializing rekey")?;
     if keys.is_null() && invocation.format == Format::Table {
-        let more = match verify {
+        let more = match flags.verify {
             true => "",
             false => {
                 ", and the -verify flag, which keeps the current keys valid until the new ones have been entered"
@@ -170,56 +161,66 @@ fn begin(invocation: &mut Invocation<'_, '_>, session: &Session, target: Target)
     if invocation.format == Format::Table {
         invocation.ui.output("");
     }
-    Ok(print(invocation, &status))
+    print(invocation, &status)
 }
 
 /// Returns the nonce as a query parameter. It authorizes clients without a token.
-fn nonce(invocation: &Invocation<'_, '_>) -> Vec<(&'static str, String)> {
-    invocation.flags.text("nonce").map(|nonce| ("nonce", nonce.to_owned())).into_iter().collect()
+fn nonce(flags: &RekeyFlags) -> Option<(&str, &str)> {
+    flags.nonce.as_deref().map(|nonce| ("nonce", nonce))
 }
 
-fn cancelled(invocation: &mut Invocation<'_, '_>, session: &Session, target: Target) -> Outcome {
-    let nonce = nonce(invocation);
-    let query: Vec<_> = nonce.iter().map(|(name, value)| (*name, value.as_str())).collect();
-    let response = session.delete(&target.path("init"), &query);
-    response.map_err(|error| invocation.report_api_error("Error canceling rekey", &error))?;
+fn cancelled(
+    invocation: &mut Invocation<'_, '_>,
+    flags: &RekeyFlags,
+    session: &Session,
+    target: Target,
+) -> Outcome {
+    session.delete(&target.path("init"), nonce(flags).as_slice()).context("Error canceling rekey")?;
     invocation.ui.output("Success! Canceled rekeying (if it was started)");
-    Ok(0)
+    Ok(())
 }
 
-fn restart_verification(invocation: &mut Invocation<'_, '_>, session: &Session, target: Target) -> Outcome {
-    let nonce = nonce(invocation);
-    let query: Vec<_> = nonce.iter().map(|(name, value)| (*name, value.as_str())).collect();
-    let response = session.call("DELETE", &target.path("verify"), &query, None);
-    let response = response
-        .map_err(|error| invocation.report_api_error("Error canceling rekey verification", &error))?;
+fn restart_verification(
+    invocation: &mut Invocation<'_, '_>,
+    flags: &RekeyFlags,
+    session: &Session,
+    target: Target,
+) -> Outcome {
+    let response = session
+        .call("DELETE", &target.path("verify"), nonce(flags).as_slice(), None)
+        .context("Error canceling rekey verification")?;
     let status = serde_json::from_slice(&response.body);
-    let status = status.map_err(|error| {
-        invocation.fail(&format!("Error canceling rekey verification: invalid response: {error}"))
-    })?;
-    Ok(print_verification(invocation, &status))
+    let status =
+        status.map_err(|error| format!("Error canceling rekey verification: invalid response: {error}"))?;
+    print_verification(invocation, &status)
 }
 
-fn update(invocation: &mut Invocation<'_, '_>, session: &Session, target: Target) -> Outcome {
-    let status = read(invocation, session, &target.path("init"))?;
+fn update(
+    invocation: &mut Invocation<'_, '_>,
+    flags: &RekeyFlags,
+    session: &Session,
+    target: Target,
+) -> Outcome {
+    let status = read(session, &target.path("init"))?;
     if status["started"] != true {
         let program = invocation.program.command();
         let text =
             format!("No rekey is in progress. Start a rekey by running \"{program} operator rekey -init\".");
-        return Err(invocation.fail(&text));
+        return Err(Error::new(text));
     }
     let running = status["nonce"].as_str().unwrap_or_default();
-    let prompt = Prompt { operation: "Rekey operation", key: target.share, running };
+    let prompt =
+        Prompt { operation: "Rekey operation", key: target.share, running, nonce: flags.nonce.as_deref() };
     let response = enter_key(invocation, &prompt, "Error posting rekey key", |body| {
         session.raw_json("PUT", &target.path("update"), Some(body))
     })?;
     if response["complete"] != true {
-        return Ok(print(invocation, &response));
+        return print(invocation, &response);
     }
     warn(invocation, &response);
     if invocation.format == Format::Table {
         invocation.ui.output(&completed(&response, &status, target));
-        return Ok(0);
+        return Ok(());
     }
     let fields = [
         "nonce",
@@ -231,28 +232,34 @@ fn update(invocation: &mut Invocation<'_, '_>, session: &Session, target: Target
         "verification_required",
         "verification_nonce",
     ];
-    Ok(print_fields(invocation, &response, &fields))
+    print_fields(invocation, &response, &fields)
 }
 
-fn verification(invocation: &mut Invocation<'_, '_>, session: &Session, target: Target) -> Outcome {
+fn verification(
+    invocation: &mut Invocation<'_, '_>,
+    flags: &RekeyFlags,
+    session: &Session,
+    target: Target,
+) -> Outcome {
     let path = target.path("verify");
-    let status = read(invocation, session, &path)?;
+    let status = read(session, &path)?;
     let running = status["nonce"].as_str().unwrap_or_default();
-    let prompt = Prompt { operation: "Rekey verification", key: target.share, running };
+    let prompt =
+        Prompt { operation: "Rekey verification", key: target.share, running, nonce: flags.nonce.as_deref() };
     let response = enter_key(invocation, &prompt, "Error posting rekey verification key", |body| {
         session.raw_json("PUT", &path, Some(body))
     })?;
     if response["complete"] != true {
-        return Ok(print_verification(invocation, &response));
+        return print_verification(invocation, &response);
     }
     warn(invocation, &response);
     if invocation.format != Format::Table {
-        return Ok(print_fields(invocation, &response, &["nonce", "complete"]));
+        return print_fields(invocation, &response, &["nonce", "complete"]);
     }
     let text =
         "Rekey verification successful. The rekey operation is complete and the new keys are now active.";
     invocation.ui.output(&wrap(text, 0));
-    Ok(0)
+    Ok(())
 }
 
 fn warn(invocation: &mut Invocation<'_, '_>, response: &Value) {
@@ -261,26 +268,26 @@ fn warn(invocation: &mut Invocation<'_, '_>, response: &Value) {
     invocation.ui.server_warnings(&warnings);
 }
 
-fn print_fields(invocation: &mut Invocation<'_, '_>, response: &Value, fields: &[&'static str]) -> i32 {
+fn print_fields(invocation: &mut Invocation<'_, '_>, response: &Value, fields: &[&'static str]) -> Outcome {
     let (ui, format) = invocation.printer();
     let fields = fields.iter().map(|key| (*key, response.get(key).cloned().unwrap_or_default()));
     output::print(ui, format, Document::object(fields))
 }
 
-fn print(invocation: &mut Invocation<'_, '_>, status: &Value) -> i32 {
+fn print(invocation: &mut Invocation<'_, '_>, status: &Value) -> Outcome {
     if invocation.format != Format::Table {
         return print_fields(invocation, status, &STATUS);
     }
     invocation.ui.output(&rows(status));
-    0
+    Ok(())
 }
 
-fn print_verification(invocation: &mut Invocation<'_, '_>, status: &Value) -> i32 {
+fn print_verification(invocation: &mut Invocation<'_, '_>, status: &Value) -> Outcome {
     if invocation.format != Format::Table {
         return print_fields(invocation, status, &["nonce", "started", "t", "n", "progress"]);
     }
     invocation.ui.output(&verification_rows(status));
-    0
+    Ok(())
 }
 
 fn rows(status: &Value) -> String {

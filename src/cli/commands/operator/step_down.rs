@@ -2,44 +2,43 @@
 
 use serde_json::{Map, Value};
 
-use crate::cli::{Document, Flag, Format, Invocation, Kind, Outcome, output};
-
-/// Flags of `operator safe-to-stop`.
-pub const SAFE_FLAGS: &[Flag] =
-    &[Flag::new("node", Kind::Text, "Node ID of the member; by default the node at the address.")];
+use crate::cli::{Context, Document, Error, Format, Invocation, Outcome, exit, flags, output};
 
 pub fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
     invocation.expect_args(0)?;
     let session = invocation.session()?;
-    session
-        .call("PUT", "sys/step-down", &[], None)
-        .map_err(|error| invocation.report_api_error("Error stepping down", &error))?;
+    session.call("PUT", "sys/step-down", &[], None).context("Error stepping down")?;
     let address = session.address().to_owned();
-    Ok(invocation.success(&format!("Success! Stepped down: {address}")))
+    invocation.success(&format!("Success! Stepped down: {address}"))
+}
+
+flags! {
+    /// Flags of `operator safe-to-stop`.
+    pub struct SafeToStopFlags {
+        node: String => "Node ID of the member; by default the node at the address.",
+    }
 }
 
 /// Runs `operator safe-to-stop`, which checks whether a node can be stopped without an outage.
-/// Returns 0 if the node can be stopped, 2 if not, and 1 if this is unknown.
-pub fn safe_to_stop(invocation: &mut Invocation<'_, '_>) -> Outcome {
+/// The exit code is 0 if the node can be stopped, 2 if not, and 1 if this is unknown.
+pub fn safe_to_stop(invocation: &mut Invocation<'_, '_>, flags: &SafeToStopFlags) -> Outcome {
     invocation.expect_args(0)?;
-    let node = invocation.flags.text("node").unwrap_or_default().to_owned();
-    let query = if node.is_empty() { vec![] } else { vec![("node", node.as_str())] };
+    let query = if flags.node.is_empty() { vec![] } else { vec![("node", flags.node.as_str())] };
     let session = invocation.session()?;
-    let response = session.read("sys/ha/safe-to-stop", &query);
-    let response = response.map_err(|error| {
-        invocation.report_api_error("Error checking whether the node can be stopped", &error).min(1)
-    })?;
+    let response = session
+        .read("sys/ha/safe-to-stop", &query)
+        .map_err(|error| Error::api("Error checking whether the node can be stopped", &error).with_code(1))?;
     let data = response.and_then(|secret| secret.data).unwrap_or_default();
     let Some(safe) = data.get("safe").and_then(Value::as_bool) else {
-        return Err(invocation.fail("The response does not tell whether the node can be stopped"));
+        return Err(Error::new("The response does not tell whether the node can be stopped"));
     };
     let (ui, format) = invocation.printer();
     if format == Format::Table {
         ui.output(&report(&data, safe));
-    } else if output::print(ui, format, Document::Value(Value::Object(data))) != 0 {
-        return Err(1);
+    } else {
+        output::print(ui, format, Document::Value(Value::Object(data)))?;
     }
-    Ok(if safe { 0 } else { 2 })
+    exit(if safe { 0 } else { 2 })
 }
 
 fn report(data: &Map<String, Value>, safe: bool) -> String {

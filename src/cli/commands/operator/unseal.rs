@@ -6,44 +6,46 @@ use serde_json::{Value, json};
 use zeroize::Zeroizing;
 
 use super::{super::status::SealAndLeaderStatus, cluster_unseal, retry_rejected_key, wipe};
-use crate::cli::{Flag, Format, Invocation, Kind, Outcome, RequestError, Session, ui::wrap};
-
-pub const FLAGS: &[Flag] = &[
-    Flag::new("reset", Kind::Bool, "Discard the keys entered so far."),
-    Flag::new("migrate", Kind::Bool, "Use the key to migrate to another seal."),
-    Flag::new("cluster", Kind::Bool, "Also unseal the other members after enough keys have been entered."),
-    Flag::new("yes", Kind::Bool, "With -cluster, do not ask before unsealing the other members."),
-];
+use crate::cli::{Context, Error, Format, Invocation, Outcome, RequestError, Session, exit, flags, ui::wrap};
 
 const NO_KEY: &str = "No key was entered.";
 
-pub fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
+flags! {
+    /// Flags of `operator unseal`.
+    pub struct UnsealFlags {
+        reset: bool => "Discard the keys entered so far.",
+        migrate: bool => "Use the key to migrate to another seal.",
+        cluster: bool => "Also unseal the other members after enough keys have been entered.",
+        yes: bool => "With -cluster, do not ask before unsealing the other members.",
+    }
+}
+
+pub fn run(invocation: &mut Invocation<'_, '_>, flags: &UnsealFlags) -> Outcome {
     if invocation.args.len() > 1 {
         invocation.expect_args(1)?;
     }
     let session = invocation.session()?;
-    if invocation.flags.bool("reset") {
-        let status = put(&session, json!({"reset": true}));
-        let status =
-            status.map_err(|error| invocation.report_api_error("Error resetting unseal process", &error))?;
-        let status = with_leader(invocation, &session, status)?;
-        return Ok(status.print(invocation));
+    if flags.reset {
+        let status = put(&session, json!({"reset": true})).context("Error resetting unseal process")?;
+        let status = with_leader(&session, status)?;
+        return status.print(invocation);
     }
-    if invocation.flags.bool("cluster") {
-        return cluster_unseal::run(invocation, &session);
+    if flags.cluster {
+        return cluster_unseal::run(invocation, flags, &session);
     }
     let name = if invocation.args.is_empty() { key_name_of(&seal_status(&session)) } else { "" };
     // The exit code is 0 even if the node is still sealed, because the key was accepted.
-    let status = enter(invocation, &session, name)?;
+    let status = enter(invocation, flags, &session, name)?;
     let is_first = status.is_sealed() && status.progress().0 == 1;
-    let code = status.print(invocation);
+    let printed = status.print(invocation);
+    let code = invocation.report(printed);
     if is_first && invocation.format == Format::Table {
         let program = invocation.program.command();
         invocation.ui.error_plain(&format!(
             "\nThis unseals only one node. After all nodes have joined, `{program} operator unseal -cluster` unseals them together."
         ));
     }
-    Ok(code)
+    exit(code)
 }
 
 /// Returns the seal status of the node, or null if the node does not answer.
@@ -52,8 +54,8 @@ fn seal_status(session: &Session) -> Value {
     status.and_then(|response| serde_json::from_slice(&response.body).ok()).unwrap_or_default()
 }
 
-/// Tells a key holder who leaves the prompt how many keys the node has. Returns the exit code.
-fn leave(invocation: &mut Invocation<'_, '_>, session: &Session) -> i32 {
+/// Tells a key holder who leaves the prompt how many keys the node has.
+fn leave(invocation: &mut Invocation<'_, '_>, session: &Session) -> Error {
     let status = seal_status(session);
     let text = match (status["progress"].as_u64(), status["t"].as_u64()) {
         (Some(entered @ 1..), Some(threshold)) => {
@@ -62,7 +64,7 @@ fn leave(invocation: &mut Invocation<'_, '_>, session: &Session) -> i32 {
         _ => NO_KEY.to_owned(),
     };
     invocation.ui.error_plain(&text);
-    cluster_unseal::STILL_SEALED
+    Error::silent(cluster_unseal::STILL_SEALED)
 }
 
 /// Returns the prompt's name for a key of this node: `Unseal Key` or `Break-Glass Key`.
@@ -74,19 +76,19 @@ pub fn key_name_of(status: &Value) -> &'static str {
 /// `name` is the name of the key at the prompt.
 pub fn enter(
     invocation: &mut Invocation<'_, '_>,
+    flags: &UnsealFlags,
     session: &Session,
     name: &str,
-) -> Result<SealAndLeaderStatus, i32> {
+) -> Outcome<SealAndLeaderStatus> {
     let status = retry_rejected_key(invocation, "Error unsealing", |invocation| {
         let key = read_key_or_leave(invocation, name)?.ok_or_else(|| leave(invocation, session))?;
-        let flags = &invocation.flags;
-        let mut body = json!({"key": key.trim(), "reset": false, "migrate": flags.bool("migrate")});
-        if flags.bool("cluster") {
+        let mut body = json!({"key": key.trim(), "reset": false, "migrate": flags.migrate});
+        if flags.cluster {
             body["cluster"] = true.into();
         }
         Ok(put(session, body))
     })?;
-    with_leader(invocation, session, status)
+    with_leader(session, status)
 }
 
 fn put(session: &Session, body: Value) -> Result<Value, RequestError> {
@@ -95,31 +97,23 @@ fn put(session: &Session, body: Value) -> Result<Value, RequestError> {
     response
 }
 
-fn with_leader(
-    invocation: &mut Invocation<'_, '_>,
-    session: &Session,
-    status: Value,
-) -> Result<SealAndLeaderStatus, i32> {
-    SealAndLeaderStatus::with_leader(status, session)
-        .map_err(|(doing, error)| invocation.report_api_error(doing, &error))
+fn with_leader(session: &Session, status: Value) -> Outcome<SealAndLeaderStatus> {
+    SealAndLeaderStatus::with_leader(status, session).map_err(|(doing, error)| Error::api(doing, &error))
 }
 
 /// Reads a key share from the arguments or the prompt. `name` is its name at the prompt.
 /// As in Vault, `-` does not mean stdin.
-pub fn read_key(invocation: &mut Invocation<'_, '_>, name: &str) -> Result<Zeroizing<String>, i32> {
-    read_key_or_leave(invocation, name)?.ok_or_else(|| invocation.fail(NO_KEY))
+pub fn read_key(invocation: &mut Invocation<'_, '_>, name: &str) -> Outcome<Zeroizing<String>> {
+    read_key_or_leave(invocation, name)?.ok_or_else(|| Error::new(NO_KEY))
 }
 
 /// Like [`read_key`], but returns `None` after Ctrl-C, an empty line or the end of the input.
-fn read_key_or_leave(
-    invocation: &mut Invocation<'_, '_>,
-    name: &str,
-) -> Result<Option<Zeroizing<String>>, i32> {
+fn read_key_or_leave(invocation: &mut Invocation<'_, '_>, name: &str) -> Outcome<Option<Zeroizing<String>>> {
     if let Some(key) = invocation.args.first_mut() {
         return Ok(Some(Zeroizing::new(std::mem::take(key))));
     }
-    if invocation.flags.bool("non-interactive") {
-        return Err(invocation.fail("Cannot ask for the unseal key with -non-interactive set"));
+    if invocation.http.non_interactive {
+        return Err(Error::new("Cannot ask for the unseal key with -non-interactive set"));
     }
     match invocation.ui.ask_hidden(&format!("{name} (will be hidden): "), true) {
         Ok(key) => Ok(Some(key).filter(|key| !key.trim().is_empty())),
@@ -130,7 +124,7 @@ fn read_key_or_leave(
                         executing outside of a terminal (tty). You should run the unseal command from a terminal for \
                         maximum security. If this is not an option, the unseal key can be provided as the first argument \
                         to the unseal command. The raw error was:";
-            Err(invocation.fail(&format!("{}\n\n{error}", wrap(text, 0))))
+            Err(Error::new(format!("{}\n\n{error}", wrap(text, 0))))
         }
     }
 }

@@ -21,7 +21,7 @@ pub fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
     let (ui, format) = invocation.printer();
     if format != Format::Table {
         let fields = ["valid", "kind", "number", "n", "t", "generation"];
-        return Ok(output::print(ui, format, Document::object(fields.map(|name| (name, field(name))))));
+        return output::print(ui, format, Document::object(fields.map(|name| (name, field(name)))));
     }
     let text = |value: Value| output::format_go(&value);
     ui.output(&output::key_value_rows([
@@ -31,5 +31,5 @@ pub fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
         ("Threshold", text(field("t"))),
         ("Generation", text(field("generation"))),
     ]));
-    Ok(0)
+    Ok(())
 }

@@ -2,35 +2,46 @@
 
 use serde_json::{Map, Value};
 
-use crate::cli::{Document, Format, Invocation, Outcome, output};
+use crate::cli::{Context, Document, Format, Invocation, Outcome, flags, output};
 
-pub fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
-    show(invocation, "sys/mounts", "Error listing secrets engines", false)
+flags! {
+    /// Flags of `secrets list` and `auth list`.
+    pub struct ListFlags {
+        detailed: bool => "Show all properties.",
+    }
+}
+
+pub fn run(invocation: &mut Invocation<'_, '_>, flags: &ListFlags) -> Outcome {
+    show(invocation, flags, "sys/mounts", "Error listing secrets engines", false)
 }
 
 /// Runs `auth list`, which lists the enabled auth methods.
-pub fn run_auth(invocation: &mut Invocation<'_, '_>) -> Outcome {
-    show(invocation, "sys/auth", "Error listing enabled authentications", true)
+pub fn run_auth(invocation: &mut Invocation<'_, '_>, flags: &ListFlags) -> Outcome {
+    show(invocation, flags, "sys/auth", "Error listing enabled authentications", true)
 }
 
-fn show(invocation: &mut Invocation<'_, '_>, path: &str, doing: &str, auth: bool) -> Outcome {
+fn show(
+    invocation: &mut Invocation<'_, '_>,
+    flags: &ListFlags,
+    path: &str,
+    doing: &str,
+    auth: bool,
+) -> Outcome {
     invocation.expect_args(0)?;
     let session = invocation.session()?;
-    let response = session.read(path, &[]);
-    let response = response.map_err(|error| invocation.report_api_error(doing, &error))?;
+    let response = session.read(path, &[]).context(doing)?;
     let mounts = response.and_then(|secret| secret.data).unwrap_or_default();
-    let detailed = invocation.flags.bool("detailed");
     let (ui, format) = invocation.printer();
     if format != Format::Table {
         let mounts = mounts.iter().map(|(path, mount)| (path.clone(), entry(mount)));
-        return Ok(output::print(ui, format, Document::Object(mounts.collect())));
+        return output::print(ui, format, Document::Object(mounts.collect()));
     }
-    ui.output(&match (detailed, auth) {
+    ui.output(&match (flags.detailed, auth) {
         (true, _) => detailed_table(&mounts, auth),
         (false, false) => short_table(&mounts),
         (false, true) => auth_table(&mounts),
     });
-    Ok(0)
+    Ok(())
 }
 
 fn short_table(mounts: &Map<String, Value>) -> String {

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 
 use super::super::logical::trim_path;
-use crate::cli::{Invocation, Outcome};
+use crate::cli::{Context, Error, Invocation, Outcome};
 
 /// Time between two checks of the status of the move.
 const PAUSE: Duration = Duration::from_millis(250);
@@ -27,15 +27,14 @@ fn remount(invocation: &mut Invocation<'_, '_>, area: &str, what: &str) -> Outco
     let [from, to] = [0, 1].map(|at: usize| format!("{}/", trim_path(&invocation.args[at])));
     let session = invocation.session()?;
     let body = json!({ "from": format!("{area}{from}"), "to": format!("{area}{to}") });
-    let response = session.send("POST", "sys/remount", Some(&body));
-    let response = response.map_err(|error| {
-        invocation.report_api_error(&format!("Error moving {what} {from} to {to}"), &error)
-    })?;
+    let response = session
+        .send("POST", "sys/remount", Some(&body))
+        .context(&format!("Error moving {what} {from} to {to}"))?;
     let id = response.and_then(|secret| secret.data).unwrap_or_default().remove("migration_id");
     let Some(Value::String(id)) = id else {
         // The server has already moved the mount.
         invocation.ui.output(&format!("Success! Moved {what} {from} to {to}"));
-        return Ok(0);
+        return Ok(());
     };
     let with_id = format!("{what} {from} to {to}, with migration ID {id}");
     invocation.ui.output(&format!("Started moving {with_id}"));
@@ -48,25 +47,25 @@ fn remount(invocation: &mut Invocation<'_, '_>, area: &str, what: &str) -> Outco
                 invocation.ui.warn(&format!(
                     "The server continues the move, but refuses the current token. If this auth method issued the token, it was revoked: log in at {to}"
                 ));
-                return Ok(0);
+                return Ok(());
             }
             Err(error) => {
                 let doing = format!("Error checking migration status of {what} {from} to {to}");
-                return Err(invocation.report_api_error(&doing, &error));
+                return Err(Error::api(&doing, &error));
             }
         };
         match status(response.and_then(|secret| secret.data).unwrap_or_default().get("migration_info")) {
             Status::Success => {
                 invocation.ui.output(&format!("Success! Finished moving {with_id}"));
-                return Ok(0);
+                return Ok(());
             }
             Status::Failure => {
-                invocation.ui.error(&format!("Failure! Error encountered moving {with_id}"));
-                return Err(2);
+                return Err(Error::new(format!("Failure! Error encountered moving {with_id}")).with_code(2));
             }
             Status::InProgress if Instant::now() > deadline => {
-                invocation.ui.error(&format!("Timeout while moving {with_id}; the server continues"));
-                return Err(2);
+                return Err(
+                    Error::new(format!("Timeout while moving {with_id}; the server continues")).with_code(2)
+                );
             }
             Status::InProgress => std::thread::sleep(PAUSE),
         }

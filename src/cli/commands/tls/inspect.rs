@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::read;
 use crate::{
-    cli::{Document, Format, Invocation, Outcome, output},
+    cli::{Document, Format, Invocation, Outcome, exit, output},
     logical::Timestamp,
 };
 
@@ -15,8 +15,8 @@ use crate::{
 pub fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
     invocation.expect_args(1)?;
     let path = invocation.args[0].clone();
-    let pem = read(invocation, path.as_ref())?;
-    let certificates = Certificate::parse_pem(pem.as_bytes(), &path).map_err(|why| invocation.fail(&why))?;
+    let pem = read(path.as_ref())?;
+    let certificates = Certificate::parse_pem(pem.as_bytes(), &path)?;
     let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
     let now = i64::try_from(now).unwrap_or(i64::MAX);
     let all_valid = certificates.iter().all(|certificate| Validity::of(certificate, now) == Validity::Now);
@@ -24,16 +24,13 @@ pub fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
     let printed = if format == Format::Table {
         let tables: Vec<_> = certificates.iter().map(|certificate| table(certificate, now)).collect();
         ui.output(&tables.join("\n\n"));
-        0
+        Ok(())
     } else {
         // Only a list of documents keeps the order of the keys.
         let documents = certificates.iter().map(|certificate| document(certificate, now)).collect();
         output::print(ui, format, Document::List(documents))
     };
-    match printed {
-        0 if !all_valid => Err(1),
-        code => Ok(code),
-    }
+    printed.and(exit(if all_valid { 0 } else { 1 }))
 }
 
 #[derive(Debug, PartialEq, Eq)]

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use keystead_tls::issue;
 use zeroize::Zeroizing;
 
-use crate::cli::{Command, Flag, Invocation, Kind, Outcome};
+use crate::cli::{CommaList, Command, Error, Invocation, NoFlags, Outcome, WithFlags, flags};
 
 /// Definitions of `tls` and its subcommands.
 pub const COMMANDS: &[Command] = &[
@@ -30,12 +30,8 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "Creates a certificate authority",
         about: "Creates a CA: its certificate ca.pem for clients and nodes, and its private key ca-key.pem, \
                 which you should not store on a node. Existing files are not replaced.",
-        flags: &[
-            Flag::new("out-dir", Kind::Text, "Directory for the two files; by default the current one."),
-            Flag::new("common-name", Kind::Text, "Common name of the CA; \"Keystead CA\" by default."),
-        ],
         calls_api: false,
-        run: Some(ca),
+        run: Some(&WithFlags(ca)),
         ..Command::DEFAULT
     },
     Command {
@@ -44,17 +40,8 @@ pub const COMMANDS: &[Command] = &[
         about: "Creates a certificate for the API port of a node, signed by your CA:\n\n    $ {program} tls \
                 cert -ca=ca.pem -ca-key=ca-key.pem -dns=node1.example -ip=10.0.0.1 \
                 \\\n        -out=node1.pem -key-out=node1-key.pem\n\nExisting files are not replaced.",
-        flags: &[
-            Flag::new("ca", Kind::Text, "Certificate of the CA; ca.pem by default."),
-            Flag::new("ca-key", Kind::Text, "Private key of the CA; ca-key.pem by default."),
-            Flag::new("dns", Kind::CommaList, "Host name of the node; can be given more than once."),
-            Flag::new("ip", Kind::CommaList, "IP address of the node; can be given more than once."),
-            Flag::new("out", Kind::Text, "File for the certificate; cert.pem by default."),
-            Flag::new("key-out", Kind::Text, "File for the private key; cert-key.pem by default."),
-            Flag::new("days", Kind::Int, "Validity in days; 825 by default."),
-        ],
         calls_api: false,
-        run: Some(cert),
+        run: Some(&WithFlags(cert)),
         ..Command::DEFAULT
     },
     Command {
@@ -68,10 +55,9 @@ pub const COMMANDS: &[Command] = &[
                 which prints the cluster ID, and -cluster-id for the others. All nodes must use the same CA \
                 from the beginning. For an existing member, the command creates a request to renew its \
                 certificate. Run it as the user of the server.",
-        flags: enrol::CSR_FLAGS,
         calls_api: false,
         has_format_flag: true,
-        run: Some(enrol::csr),
+        run: Some(&WithFlags(enrol::csr)),
         ..Command::DEFAULT
     },
     Command {
@@ -83,10 +69,9 @@ pub const COMMANDS: &[Command] = &[
                 an intermediate CA, and copies these parts of the request: the subject alternative name \
                 keystead://..., the key usage digitalSignature, and the extended key usages serverAuth and \
                 clientAuth.",
-        flags: enrol::SIGN_FLAGS,
         calls_api: false,
         has_format_flag: true,
-        run: Some(enrol::sign),
+        run: Some(&WithFlags(enrol::sign)),
         ..Command::DEFAULT
     },
     Command {
@@ -96,10 +81,9 @@ pub const COMMANDS: &[Command] = &[
         about: "Checks that a certificate matches the key of this node and the CA, and installs both for the \
                 cluster port. Stop the server first. If the certificate expires later, the server logs \
                 warnings and keeps running.",
-        flags: enrol::INSTALL_FLAGS,
         calls_api: false,
         has_format_flag: true,
-        run: Some(enrol::install),
+        run: Some(&WithFlags(enrol::install)),
         ..Command::DEFAULT
     },
     Command {
@@ -110,52 +94,66 @@ pub const COMMANDS: &[Command] = &[
                 exit code is 1 if one of them is not valid now.",
         calls_api: false,
         has_format_flag: true,
-        run: Some(inspect::run),
+        run: Some(&NoFlags(inspect::run)),
         ..Command::DEFAULT
     },
 ];
 
-fn ca(invocation: &mut Invocation<'_, '_>) -> Outcome {
+flags! {
+    struct CaFlags {
+        out_dir: PathBuf => "Directory for the two files; by default the current one.",
+        common_name: String = "Keystead CA" => "Common name of the CA; \"Keystead CA\" by default.",
+    }
+}
+
+fn ca(invocation: &mut Invocation<'_, '_>, flags: &CaFlags) -> Outcome {
     invocation.expect_args(0)?;
-    let directory = PathBuf::from(invocation.flags.text("out-dir").unwrap_or_default());
-    let name = invocation.flags.text("common-name").unwrap_or("Keystead CA");
-    let (cert, key) = issue::create_ca(name)
-        .map_err(|error| invocation.fail(&format!("Error creating the CA: {error}")))?;
-    fs::create_dir_all(&directory)
-        .map_err(|error| invocation.fail(&format!("Error creating {}: {error}", directory.display())))?;
+    let directory = &flags.out_dir;
+    let (cert, key) =
+        issue::create_ca(&flags.common_name).map_err(|error| format!("Error creating the CA: {error}"))?;
+    fs::create_dir_all(directory)
+        .map_err(|error| format!("Error creating {}: {error}", directory.display()))?;
     write_pair(invocation, &directory.join("ca.pem"), &cert, &directory.join("ca-key.pem"), &key)
 }
 
-fn cert(invocation: &mut Invocation<'_, '_>) -> Outcome {
-    invocation.expect_args(0)?;
-    let path = |flag: &str, default: &str| PathBuf::from(invocation.flags.text(flag).unwrap_or(default));
-    let (ca_path, ca_key_path) = (path("ca", "ca.pem"), path("ca-key", "ca-key.pem"));
-    let (out, key_out) = (path("out", "cert.pem"), path("key-out", "cert-key.pem"));
-    let dns: Vec<String> = invocation.flags.list("dns").into_iter().map(str::to_owned).collect();
-    let ips: Result<Vec<IpAddr>, String> = invocation
-        .flags
-        .list("ip")
-        .into_iter()
-        .map(|ip| ip.parse().map_err(|_| format!("invalid value {ip:?} for flag -ip: not an IP address")))
-        .collect();
-    let ips = ips.map_err(|why| invocation.fail(&why))?;
-    if dns.is_empty() && ips.is_empty() {
-        return Err(invocation.fail("At least one host name or IP address is required: -dns or -ip"));
+flags! {
+    struct CertFlags {
+        ca: PathBuf = "ca.pem" => "Certificate of the CA; ca.pem by default.",
+        ca_key: PathBuf = "ca-key.pem" => "Private key of the CA; ca-key.pem by default.",
+        dns: CommaList => "Host name of the node; can be given more than once.",
+        ip: CommaList => "IP address of the node; can be given more than once.",
+        out: PathBuf = "cert.pem" => "File for the certificate; cert.pem by default.",
+        key_out: PathBuf = "cert-key.pem" => "File for the private key; cert-key.pem by default.",
+        days: i64 = 825 => "Validity in days; 825 by default.",
     }
-    let days = invocation.flags.int("days").unwrap_or(825);
-    let Ok(days) = u32::try_from(days) else {
-        return Err(invocation.fail("-days must be a positive number"));
-    };
-    let ca_pem = read(invocation, &ca_path)?;
-    let ca_key = read(invocation, &ca_key_path)?;
-    let (cert, key) = issue::issue_certificate(&ca_pem, &ca_key, &dns, &ips, days)
-        .map_err(|error| invocation.fail(&format!("Error creating the certificate: {error}")))?;
-    write_pair(invocation, &out, &cert, &key_out, &key)
 }
 
-fn read(invocation: &mut Invocation<'_, '_>, path: &Path) -> Result<Zeroizing<String>, i32> {
+fn cert(invocation: &mut Invocation<'_, '_>, flags: &CertFlags) -> Outcome {
+    invocation.expect_args(0)?;
+    let dns = &flags.dns.0;
+    let ips: Result<Vec<IpAddr>, String> = flags
+        .ip
+        .0
+        .iter()
+        .map(|ip| ip.parse().map_err(|_| format!("invalid value {ip:?} for flag -ip: not an IP address")))
+        .collect();
+    let ips = ips?;
+    if dns.is_empty() && ips.is_empty() {
+        return Err(Error::new("At least one host name or IP address is required: -dns or -ip"));
+    }
+    let Ok(days) = u32::try_from(flags.days) else {
+        return Err(Error::new("-days must be a positive number"));
+    };
+    let ca_pem = read(&flags.ca)?;
+    let ca_key = read(&flags.ca_key)?;
+    let (cert, key) = issue::issue_certificate(&ca_pem, &ca_key, dns, &ips, days)
+        .map_err(|error| format!("Error creating the certificate: {error}"))?;
+    write_pair(invocation, &flags.out, &cert, &flags.key_out, &key)
+}
+
+fn read(path: &Path) -> Outcome<Zeroizing<String>> {
     let text = fs::read_to_string(path).map(Zeroizing::new);
-    text.map_err(|error| invocation.fail(&format!("Error reading {}: {error}", path.display())))
+    text.map_err(|error| Error::new(format!("Error reading {}: {error}", path.display())))
 }
 
 /// Writes the private key with mode 0600, and then the certificate.
@@ -170,16 +168,15 @@ fn write_pair(
     for path in [cert_path, key_path] {
         if path.symlink_metadata().is_ok() {
             let text = format!("{} already exists; delete it or choose another file", path.display());
-            return Err(invocation.fail(&text));
+            return Err(Error::new(text));
         }
     }
     for (path, text, mode) in [(key_path, key, 0o600), (cert_path, cert, 0o644)] {
-        write_new(path, text, mode)
-            .map_err(|error| invocation.fail(&format!("Error writing {}: {error}", path.display())))?;
+        write_new(path, text, mode).map_err(|error| format!("Error writing {}: {error}", path.display()))?;
     }
     let text = format!("Success! Wrote {} and {}", cert_path.display(), key_path.display());
     invocation.ui.output(&text);
-    Ok(0)
+    Ok(())
 }
 
 /// Writes a file that must not exist yet, with the permissions `mode`.

@@ -19,43 +19,11 @@ use zeroize::Zeroizing;
 
 use crate::{
     backup::{self, KeyRecords},
-    cli::{Document, Flag, Format, Invocation, Kind, Outcome, Session, output},
+    cli::{Document, Error, Format, GoDuration, Invocation, Outcome, Session, exit, flags, output},
     config::{self, ListenerConfig, ServerConfig, StorageConfig, TlsVersion},
     logical::Timestamp,
 };
 
-/// Flags of `operator drill`, which rehearses a failover and measures it.
-pub const FLAGS: &[Flag] = &[
-    Flag::new(
-        "config",
-        Kind::List,
-        "Configuration file of a server. The drill uses its timeouts, limits and TLS settings, and nothing else of it.",
-    ),
-    Flag::new("dir", Kind::Text, "Directory for the results; drills by default."),
-    Flag::new(
-        "live",
-        Kind::Bool,
-        "With leader-transfer: change the leader of the running cluster at -address, and measure it.",
-    ),
-    Flag::new(
-        "max-rto",
-        Kind::Duration,
-        "Limit for the time without writes. By default 3s to 10s, depending on the drill, and 5m for restore.",
-    ),
-    Flag::new(
-        "snapshot",
-        Kind::Text,
-        "With restore: a snapshot of your vault. Enter its unseal keys or break-glass keys at the prompt, or on stdin.",
-    ),
-    Flag::new(
-        "max-rpo",
-        Kind::Duration,
-        "With -snapshot: limit for the age of the snapshot; 25h by default.",
-    ),
-    Flag::new("yes", Kind::Bool, "Do not ask for confirmation."),
-];
-
-const DEFAULT_DIRECTORY: &str = "drills";
 /// Default limit for the age of a snapshot: a daily backup, and an hour to take it.
 const MAX_RPO: Duration = Duration::from_secs(25 * 3_600);
 /// Maximum time to wait until the live cluster has a new leader.
@@ -104,29 +72,47 @@ impl DrillRun {
     }
 }
 
-/// Runs `operator drill`, which rehearses a failover and measures it.
-/// Returns 0 if all drills passed, 2 if one failed, and 1 if one has no result.
-pub fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
-    let directory = PathBuf::from(invocation.flags.text("dir").unwrap_or(DEFAULT_DIRECTORY));
-    if invocation.args == ["history"] {
-        return history(invocation, &directory);
+flags! {
+    /// Flags of `operator drill`.
+    pub struct DrillFlags {
+        config: Vec<PathBuf> =>
+            "Configuration file of a server. The drill uses its timeouts, limits and TLS settings, and \
+             nothing else of it.",
+        dir: PathBuf = "drills" => "Directory for the results; drills by default.",
+        live: bool =>
+            "With leader-transfer: change the leader of the running cluster at -address, and measure it.",
+        max_rto: Option<GoDuration> =>
+            "Limit for the time without writes. By default 3s to 10s, depending on the drill, and 5m for \
+             restore.",
+        snapshot: Option<PathBuf> =>
+            "With restore: a snapshot of your vault. Enter its unseal keys or break-glass keys at the \
+             prompt, or on stdin.",
+        max_rpo: Option<GoDuration> => "With -snapshot: limit for the age of the snapshot; 25h by default.",
+        yes: bool => "Do not ask for confirmation.",
     }
-    let drills = named_drills(invocation)?;
-    let session = if invocation.flags.bool("live") { Some(confirm_live(invocation)?) } else { None };
-    let file = invocation.flags.text("snapshot").map(PathBuf::from);
-    let mut settings = settings(invocation)?;
-    let backup = file.map(|file| open_backup(invocation, &file)).transpose()?;
+}
+
+/// Runs `operator drill`, which rehearses a failover and measures it.
+/// The exit code is 0 if all drills passed, 2 if one failed, and 1 if one has no result.
+pub fn run(invocation: &mut Invocation<'_, '_>, flags: &DrillFlags) -> Outcome {
+    let directory = &flags.dir;
+    if invocation.args == ["history"] {
+        return history(invocation, directory);
+    }
+    let drills = named_drills(invocation, flags)?;
+    let session = if flags.live { Some(confirm_live(invocation, flags)?) } else { None };
+    let mut settings = settings(invocation, flags)?;
+    let backup = flags.snapshot.as_ref().map(|file| open_backup(invocation, flags, file)).transpose()?;
     if let Some(Ok((snapshot, keys))) = &backup {
         settings.backup = Some(Backup { snapshot: snapshot.clone(), keys });
     }
     let (runtime, aborted) =
-        catch_signals().map_err(|error| invocation.fail(&format!("cannot start the event loop: {error}")))?;
-    let unwritable = |invocation: &mut Invocation<'_, '_>, error: io::Error| {
-        invocation.ui.error(&format!("Error writing the results to {}: {error}", directory.display()));
-        1
+        catch_signals().map_err(|error| format!("cannot start the event loop: {error}"))?;
+    let unwritable = |error: io::Error| {
+        Error::new(format!("Error writing the results to {}: {error}", directory.display()))
     };
     let mut run = DrillRun::new(&drills, &settings, session.is_some());
-    let json = create_files(&directory, &run).map_err(|error| unwritable(invocation, error))?;
+    let json = create_files(directory, &run).map_err(unwritable)?;
     for (at, drill) in drills.into_iter().enumerate().take_while(|_| aborted.borrow().is_none()) {
         let mut measured = Measurement::new(drill, settings.max_rto(drill));
         match (&session, &backup) {
@@ -135,51 +121,48 @@ pub fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
             (None, _) => measured = rehearse(invocation, &runtime, drill, &settings, aborted.clone()),
         }
         run.drills[at] = measured;
-        write(&json, &run).map_err(|error| unwritable(invocation, error))?;
+        write(&json, &run).map_err(unwritable)?;
     }
     print(invocation, &run, &json)
 }
 
 /// Returns the drills in the arguments, and checks that the flags fit them.
-fn named_drills(invocation: &mut Invocation<'_, '_>) -> Result<Vec<Drill>, i32> {
+fn named_drills(invocation: &mut Invocation<'_, '_>, flags: &DrillFlags) -> Outcome<Vec<Drill>> {
     let args = invocation.args.clone();
     if let Some(flag) = args.iter().find(|arg| arg.starts_with('-')) {
-        return Err(invocation.fail(&format!("Put {flag} before the names of the drills.")));
+        return Err(Error::new(format!("Put {flag} before the names of the drills.")));
     }
     let mut drills = Vec::new();
     for name in &args {
         match name.as_str() {
             "all" => drills.extend(Drill::ALL),
-            name => drills.push(name.parse().map_err(|why: String| invocation.fail(&why))?),
+            name => drills.push(name.parse::<Drill>()?),
         }
     }
-    let flags = &invocation.flags;
     let problem = if drills.is_empty() {
         "Name a drill, or \"all\". With -help, the command lists the drills."
-    } else if flags.bool("live") && drills != [Drill::LeaderTransfer] {
+    } else if flags.live && drills != [Drill::LeaderTransfer] {
         "-live works only with the drill leader-transfer."
-    } else if flags.has("snapshot") && !drills.contains(&Drill::Restore) {
+    } else if flags.snapshot.is_some() && !drills.contains(&Drill::Restore) {
         "-snapshot works only with the drill restore."
-    } else if flags.has("max-rpo") && !flags.has("snapshot") {
+    } else if flags.max_rpo.is_some() && flags.snapshot.is_none() {
         "-max-rpo works only with -snapshot."
     } else {
         return Ok(drills);
     };
-    Err(invocation.fail(problem))
+    Err(Error::new(problem))
 }
 
 /// Returns the settings of the temporary clusters.
-fn settings<'a>(invocation: &mut Invocation<'_, '_>) -> Result<Settings<'a>, i32> {
-    let paths: Vec<PathBuf> = invocation.flags.list("config").into_iter().map(PathBuf::from).collect();
-    let binary = std::env::current_exe()
-        .map_err(|error| invocation.fail(&format!("cannot find this program: {error}")))?;
-    let max_rto = invocation.flags.duration("max-rto");
+fn settings<'a>(invocation: &mut Invocation<'_, '_>, flags: &DrillFlags) -> Outcome<Settings<'a>> {
+    let binary = std::env::current_exe().map_err(|error| format!("cannot find this program: {error}"))?;
+    let max_rto = flags.max_rto.and_then(GoDuration::unsigned);
     let mut settings = Settings { binary, max_rto, ..Settings::default() };
-    if !paths.is_empty() {
+    if !flags.config.is_empty() {
         let environment = invocation.environment;
-        let config = config::load_with_env(&paths, |name| environment.variable(name).map(str::to_owned));
         let config =
-            config.map_err(|error| invocation.fail(&format!("error loading configuration: {error}")))?;
+            config::load_with_env(&flags.config, |name| environment.variable(name).map(str::to_owned));
+        let config = config.map_err(|error| format!("error loading configuration: {error}"))?;
         take_settings(&config, &mut settings);
     }
     Ok(settings)
@@ -215,29 +198,30 @@ fn take_settings(config: &ServerConfig, settings: &mut Settings<'_>) {
 type OpenedBackup = Result<(RestoredSnapshot, Zeroizing<Vec<String>>), String>;
 
 /// Reads the operator's snapshot, and asks for its keys.
-fn open_backup(invocation: &mut Invocation<'_, '_>, file: &Path) -> Result<OpenedBackup, i32> {
-    let max_age = invocation.flags.duration("max-rpo").unwrap_or(MAX_RPO);
+fn open_backup(
+    invocation: &mut Invocation<'_, '_>,
+    flags: &DrillFlags,
+    file: &Path,
+) -> Outcome<OpenedBackup> {
+    let max_age = flags.max_rpo.and_then(GoDuration::unsigned).unwrap_or(MAX_RPO);
     let (snapshot, threshold) = match inspect_backup(file, max_age) {
         Ok(found) => found,
         Err(why) => return Ok(Err(format!("the snapshot {} cannot be used: {why}", file.display()))),
     };
     let mut keys = Zeroizing::new(Vec::new());
     if !invocation.ui.is_interactive() {
-        let input = invocation.ui.read_input();
-        let input = input.map_err(|error| invocation.fail(&format!("Cannot read the keys: {error}")))?;
+        let input = invocation.ui.read_input().map_err(|error| format!("Cannot read the keys: {error}"))?;
         let words = std::str::from_utf8(&input).unwrap_or_default().split_whitespace();
         keys.extend(words.take(threshold.into()).map(str::to_owned));
     }
     while invocation.ui.is_interactive() && keys.len() < usize::from(threshold) {
         let question = format!("Key {} of {threshold} of the snapshot (will be hidden): ", keys.len() + 1);
         let key = invocation.ui.ask_hidden(&question, false);
-        let key = key.map_err(|error| invocation.fail(&format!("Cannot ask for the keys: {error}")))?;
+        let key = key.map_err(|error| format!("Cannot ask for the keys: {error}"))?;
         keys.push(key.trim().to_owned());
     }
     if keys.is_empty() {
-        return Err(
-            invocation.fail(&format!("Enter {threshold} keys of the snapshot on stdin, one per line."))
-        );
+        return Err(Error::new(format!("Enter {threshold} keys of the snapshot on stdin, one per line.")));
     }
     Ok(Ok((snapshot, keys)))
 }
@@ -308,14 +292,14 @@ fn rehearse(
 }
 
 /// Asks whether the leader of the running cluster may change, and returns its client.
-fn confirm_live(invocation: &mut Invocation<'_, '_>) -> Result<Session, i32> {
+fn confirm_live(invocation: &mut Invocation<'_, '_>, flags: &DrillFlags) -> Outcome<Session> {
     let session = invocation.session()?;
     let question = format!(
         "The leader of the cluster at {} hands over to another node. Continue? (yes/no): ",
         session.address()
     );
-    if !invocation.flags.bool("yes") && !invocation.ask_yes_or_no(&question)? {
-        return Err(invocation.fail("Nothing was changed."));
+    if !flags.yes && !invocation.ask_yes_or_no(&question)? {
+        return Err(Error::new("Nothing was changed."));
     }
     Ok(session)
 }
@@ -406,12 +390,12 @@ fn write(json: &Path, run: &DrillRun) -> io::Result<()> {
     Ok(())
 }
 
-/// Prints the results of a run, and returns its exit code.
+/// Prints the results of a run.
 fn print(invocation: &mut Invocation<'_, '_>, run: &DrillRun, json: &Path) -> Outcome {
     // `all` means all drills that this machine can run.
     let may_skip = invocation.args.iter().any(|name| name == "all");
     let (ui, format) = invocation.printer();
-    let mut printed = 0;
+    let mut code = 0;
     if format == Format::Table {
         ui.output(&output::table(
             &COLUMNS,
@@ -423,16 +407,21 @@ fn print(invocation: &mut Invocation<'_, '_>, run: &DrillRun, json: &Path) -> Ou
             json.display()
         ));
     } else {
-        printed = output::print(ui, format, document(run));
+        let printed = output::print(ui, format, document(run));
+        code = invocation.report(printed);
     }
     for drill in &run.drills {
         for reason in &drill.reasons {
             let text = format!("{} {}: {reason}", drill.drill, page::verdict(drill.verdict));
-            if drill.verdict == Verdict::Skipped { ui.warn(&text) } else { ui.error(&text) }
+            if drill.verdict == Verdict::Skipped {
+                invocation.ui.warn(&text)
+            } else {
+                invocation.ui.error(&text)
+            }
         }
     }
     let unfinished = run.count(Verdict::Aborted) > 0 || (run.count(Verdict::Skipped) > 0 && !may_skip);
-    Ok(if run.count(Verdict::Failed) > 0 { 2 } else { printed.max(i32::from(unfinished)) })
+    exit(if run.count(Verdict::Failed) > 0 { 2 } else { code.max(i32::from(unfinished)) })
 }
 
 const COLUMNS: [&str; 7] =
@@ -465,9 +454,8 @@ fn document(run: &DrillRun) -> Document {
 
 /// Prints the results of all runs in a directory, the oldest first.
 fn history(invocation: &mut Invocation<'_, '_>, directory: &Path) -> Outcome {
-    let files = fs::read_dir(directory).map_err(|error| {
-        invocation.fail(&format!("There are no results in {}: {error}", directory.display()))
-    })?;
+    let files = fs::read_dir(directory)
+        .map_err(|error| format!("There are no results in {}: {error}", directory.display()))?;
     let mut paths: Vec<PathBuf> = files.flatten().map(|file| file.path()).collect();
     paths.retain(|path| path.extension().is_some_and(|extension| extension == "json"));
     paths.sort_by_key(|path| path.with_extension(""));
@@ -484,7 +472,7 @@ fn history(invocation: &mut Invocation<'_, '_>, directory: &Path) -> Outcome {
     let (ui, format) = invocation.printer();
     if format != Format::Table {
         let runs: Vec<_> = runs.iter().map(document).collect();
-        return Ok(output::print(ui, format, Document::object([("runs", Document::List(runs))])));
+        return output::print(ui, format, Document::object([("runs", Document::List(runs))]));
     }
     let rows = runs.iter().flat_map(|run| {
         run.drills.iter().map(|drill| [vec![run.start_time(), run.version.clone()], row(run, drill)].concat())
@@ -493,7 +481,7 @@ fn history(invocation: &mut Invocation<'_, '_>, directory: &Path) -> Outcome {
         &[&["Time", "Version"], COLUMNS.as_slice()].concat(),
         &rows.collect::<Vec<_>>(),
     ));
-    Ok(0)
+    Ok(())
 }
 
 #[cfg(test)]

@@ -2,56 +2,24 @@
 
 use std::fmt::Write as _;
 
-use serde_json::{Map, Value};
+use serde::Serialize;
+use serde_json::{Map, Value, json};
 
-use crate::cli::{Document, Flag, Format, Invocation, Kind, Outcome, output};
+use crate::cli::{Context, Document, Format, GoDuration, Invocation, Outcome, data, flags, output};
 
 const CONFIG: &str = "sys/storage/raft/autopilot/configuration";
-
-/// Flags of `operator raft autopilot set-config`.
-pub const SET_FLAGS: &[Flag] = &[
-    Flag::new("cleanup-dead-servers", Kind::Bool, "Remove dead members automatically; requires -min-quorum."),
-    Flag::new(
-        "last-contact-threshold",
-        Kind::Duration,
-        "Time without contact after which a member is unhealthy.",
-    ),
-    Flag::new(
-        "dead-server-last-contact-threshold",
-        Kind::Duration,
-        "Time without contact after which a member is dead; at least 1m.",
-    ),
-    Flag::new(
-        "max-trailing-logs",
-        Kind::Int,
-        "Number of missing log entries after which a member is unhealthy.",
-    ),
-    Flag::new(
-        "min-quorum",
-        Kind::Int,
-        "Number of voters that remain at least when dead members are removed.",
-    ),
-    Flag::new(
-        "server-stabilization-time",
-        Kind::Duration,
-        "Time that a member must be healthy before it becomes a voter, if the cluster has three voters.",
-    ),
-    Flag::new("disable-upgrade-migration", Kind::Bool, "Requires Vault Enterprise. The server refuses it."),
-];
 
 pub fn get_config(invocation: &mut Invocation<'_, '_>) -> Outcome {
     invocation.expect_args(0)?;
     let session = invocation.session()?;
-    let response = session.read(CONFIG, &[]);
-    let response = response
-        .map_err(|error| invocation.report_api_error("Error fetching autopilot configuration", &error))?;
+    let response = session.read(CONFIG, &[]).context("Error fetching autopilot configuration")?;
     let config = response.and_then(|secret| secret.data).unwrap_or_default();
     let (ui, format) = invocation.printer();
     if format != Format::Table {
-        return Ok(output::print(ui, format, Document::Value(Value::Object(config))));
+        return output::print(ui, format, Document::Value(Value::Object(config)));
     }
     ui.output(&config_table(&config));
-    Ok(0)
+    Ok(())
 }
 
 fn config_table(config: &Map<String, Value>) -> String {
@@ -67,37 +35,45 @@ fn config_table(config: &Map<String, Value>) -> String {
     output::table(&["Key", "Value"], &rows.map(row))
 }
 
-pub fn set_config(invocation: &mut Invocation<'_, '_>) -> Outcome {
-    invocation.expect_args(0)?;
-    let flags = &invocation.flags;
-    let mut body = Map::new();
-    for flag in SET_FLAGS.iter().filter(|flag| flags.has(flag.name)) {
-        let value = match flag.kind {
-            Kind::Bool => Some(flags.bool(flag.name).into()),
-            Kind::Int => flags.int(flag.name).map(Value::from),
-            _ => flags.go_duration(flag.name).map(|duration| duration.to_string().into()),
-        };
-        body.extend(value.map(|value| (flag.name.replace('-', "_"), value)));
+flags! {
+    /// Flags of `operator raft autopilot set-config`. The API has the same names.
+    #[derive(Serialize)]
+    pub struct SetFlags {
+        cleanup_dead_servers: Option<bool> => "Remove dead members automatically; requires -min-quorum.",
+        last_contact_threshold: Option<GoDuration> =>
+            "Time without contact after which a member is unhealthy.",
+        dead_server_last_contact_threshold: Option<GoDuration> =>
+            "Time without contact after which a member is dead; at least 1m.",
+        max_trailing_logs: Option<i64> => "Number of missing log entries after which a member is unhealthy.",
+        min_quorum: Option<i64> => "Number of voters that remain at least when dead members are removed.",
+        server_stabilization_time: Option<GoDuration> =>
+            "Time that a member must be healthy before it becomes a voter, if the cluster has three voters.",
+        disable_upgrade_migration: Option<bool> => "Requires Vault Enterprise. The server refuses it.",
     }
+}
+
+pub fn set_config(invocation: &mut Invocation<'_, '_>, flags: &SetFlags) -> Outcome {
+    invocation.expect_args(0)?;
+    let body = data::given(json!(flags));
     let session = invocation.session()?;
-    let response = session.call("POST", CONFIG, &[], Some(&Value::Object(body)));
-    response.map_err(|error| invocation.report_api_error("Error setting autopilot configuration", &error))?;
-    Ok(0)
+    session
+        .call("POST", CONFIG, &[], Some(&Value::Object(body)))
+        .context("Error setting autopilot configuration")?;
+    Ok(())
 }
 
 pub fn state(invocation: &mut Invocation<'_, '_>) -> Outcome {
     invocation.expect_args(0)?;
     let session = invocation.session()?;
-    let response = session.read("sys/storage/raft/autopilot/state", &[]);
     let response =
-        response.map_err(|error| invocation.report_api_error("Error checking autopilot state", &error))?;
-    let Some(state) = response.and_then(|secret| secret.data) else { return Ok(0) };
+        session.read("sys/storage/raft/autopilot/state", &[]).context("Error checking autopilot state")?;
+    let Some(state) = response.and_then(|secret| secret.data) else { return Ok(()) };
     let (ui, format) = invocation.printer();
     if format != Format::Table {
-        return Ok(output::print(ui, format, state_document(&state)));
+        return output::print(ui, format, state_document(&state));
     }
     ui.output(&state_text(&state));
-    Ok(0)
+    Ok(())
 }
 
 fn text(map: &Map<String, Value>, key: &str) -> String {

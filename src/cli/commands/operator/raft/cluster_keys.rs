@@ -2,13 +2,10 @@
 
 use serde_json::{Map, Value, json};
 
-use crate::cli::{Document, Flag, Format, Invocation, Kind, Outcome, Session, output};
+use crate::cli::{Context, Document, Format, Invocation, Outcome, Session, flags, output};
 
 const KEYS: &str = "sys/storage/raft/keys";
 const HOUR_S: u64 = 3_600;
-
-/// Flags of `operator raft rotate-keys`.
-pub const ROTATE_FLAGS: &[Flag] = &[Flag::new("ca", Kind::Bool, "Also replace the CA that signs the keys.")];
 
 /// Runs `operator raft key-status`, which shows the TLS keys of the members.
 pub fn status(invocation: &mut Invocation<'_, '_>) -> Outcome {
@@ -17,13 +14,21 @@ pub fn status(invocation: &mut Invocation<'_, '_>) -> Outcome {
     show(invocation, &session)
 }
 
+flags! {
+    /// Flags of `operator raft rotate-keys`.
+    pub struct RotateFlags {
+        ca: bool => "Also replace the CA that signs the keys.",
+    }
+}
+
 /// Runs `operator raft rotate-keys`, and prints the new status.
-pub fn rotate(invocation: &mut Invocation<'_, '_>) -> Outcome {
+pub fn rotate(invocation: &mut Invocation<'_, '_>, flags: &RotateFlags) -> Outcome {
     invocation.expect_args(0)?;
-    let body = json!({"ca": invocation.flags.bool("ca")});
+    let body = json!({"ca": flags.ca});
     let session = invocation.session()?;
-    let response = session.call("PUT", "sys/storage/raft/keys/rotate", &[], Some(&body));
-    response.map_err(|error| invocation.report_api_error("Error rotating the members' keys", &error))?;
+    session
+        .call("PUT", "sys/storage/raft/keys/rotate", &[], Some(&body))
+        .context("Error rotating the members' keys")?;
     if invocation.format == Format::Table {
         invocation.ui.output("Success! The rotation of the keys has started\n");
     }
@@ -31,16 +36,14 @@ pub fn rotate(invocation: &mut Invocation<'_, '_>) -> Outcome {
 }
 
 fn show(invocation: &mut Invocation<'_, '_>, session: &Session) -> Outcome {
-    let response = session.read(KEYS, &[]);
-    let response =
-        response.map_err(|error| invocation.report_api_error("Error reading the members' keys", &error))?;
+    let response = session.read(KEYS, &[]).context("Error reading the members' keys")?;
     let data = response.and_then(|secret| secret.data).unwrap_or_default();
     let (ui, format) = invocation.printer();
     if format != Format::Table {
-        return Ok(output::print(ui, format, Document::Value(Value::Object(data))));
+        return output::print(ui, format, Document::Value(Value::Object(data)));
     }
     ui.output(&table(&data));
-    Ok(0)
+    Ok(())
 }
 
 fn table(data: &Map<String, Value>) -> String {

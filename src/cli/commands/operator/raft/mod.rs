@@ -11,52 +11,37 @@ use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
 
-use crate::cli::{Document, Flag, Format, Invocation, Kind, Outcome, Session, confirm::YES, data, output};
-
-/// Flags of `operator raft join`.
-pub const JOIN_FLAGS: &[Flag] = &[
-    Flag::new("leader-ca-cert", Kind::Text, "CA certificate of the leader's API, as PEM text or @file."),
-    Flag::new("leader-client-cert", Kind::Text, "Client certificate for the leader, as PEM text or @file."),
-    Flag::new("leader-client-key", Kind::Text, "Private key of that certificate, as PEM text or @file."),
-    Flag::new("retry", Kind::Bool, "Keep trying in the background."),
-    Flag::new("non-voter", Kind::Bool, "Join as a non-voter."),
-    Flag::new("auto-join-scheme", Kind::Text, "URL scheme of discovered addresses."),
-    Flag::new("auto-join-port", Kind::Int, "Port of discovered addresses."),
-];
+use crate::cli::{
+    Context, Document, Error, Format, Invocation, Outcome, Session, confirm::YES, data, exit, flags, output,
+};
 
 /// Checks that the number of arguments is in `allowed`. `expected` describes it in the error.
-pub fn expect_arg_count(
-    invocation: &mut Invocation<'_, '_>,
-    allowed: &[usize],
-    expected: &str,
-) -> Result<(), i32> {
+pub fn expect_arg_count(invocation: &mut Invocation<'_, '_>, allowed: &[usize], expected: &str) -> Outcome {
     let got = invocation.args.len();
     if allowed.contains(&got) {
         return Ok(());
     }
-    Err(invocation.fail(&format!("Incorrect arguments (expected {expected}, got {got})")))
+    Err(Error::new(format!("Incorrect arguments (expected {expected}, got {got})")))
 }
 
 /// Runs `operator raft list-peers`, which lists the members of the cluster.
 pub fn list_peers(invocation: &mut Invocation<'_, '_>) -> Outcome {
     expect_arg_count(invocation, &[0], "0")?;
     let session = invocation.session()?;
-    let response = session.read("sys/storage/raft/configuration", &[]);
-    let response = response.map_err(|error| {
-        invocation.report_api_error("Error reading the raft cluster configuration", &error)
-    })?;
+    let response = session
+        .read("sys/storage/raft/configuration", &[])
+        .context("Error reading the raft cluster configuration")?;
     let Some(secret) = response else {
-        invocation.ui.error("No raft cluster configuration found");
-        return Err(2);
+        return Err(Error::new("No raft cluster configuration found").with_code(2));
     };
     let (ui, format) = invocation.printer();
     if format != Format::Table {
-        return Ok(secret.print(ui, format));
+        return secret.print(ui, format);
     }
     let config = secret.data.as_ref().and_then(|data| data.get("config"));
     let servers = config.and_then(|config| config.get("servers")).and_then(Value::as_array);
     ui.output(&peers_table(servers.map(Vec::as_slice).unwrap_or_default()));
-    Ok(0)
+    Ok(())
 }
 
 fn peers_table(servers: &[Value]) -> String {
@@ -75,34 +60,30 @@ fn peers_table(servers: &[Value]) -> String {
     output::table(&header, &servers.iter().map(row).collect::<Vec<_>>())
 }
 
-/// Flags of `operator raft remove-peer`.
-pub const REMOVE_FLAGS: &[Flag] = &[YES];
-
 /// Exit code of `operator raft verify` if a member differs or does not respond.
 const MEMBERS_DIFFER: i32 = 2;
 
-/// Flags of `operator raft verify`.
-pub const VERIFY_FLAGS: &[Flag] =
-    &[Flag::new("scrub", Kind::Bool, "Each member first reads all its data from disk.")];
+flags! {
+    /// Flags of `operator raft verify`.
+    pub struct VerifyFlags {
+        scrub: bool => "Each member first reads all its data from disk.",
+    }
+}
 
 /// Runs `operator raft verify`, which compares the data of all members.
-pub fn verify(invocation: &mut Invocation<'_, '_>) -> Outcome {
+pub fn verify(invocation: &mut Invocation<'_, '_>, flags: &VerifyFlags) -> Outcome {
     expect_arg_count(invocation, &[0], "0")?;
-    let body = json!({"scrub": invocation.flags.bool("scrub")});
+    let body = json!({"scrub": flags.scrub});
     let session = invocation.session()?;
-    let response = session.send("PUT", "sys/storage/raft/verify", Some(&body));
     let response =
-        response.map_err(|error| invocation.report_api_error("Error comparing the members", &error))?;
+        session.send("PUT", "sys/storage/raft/verify", Some(&body)).context("Error comparing the members")?;
     let data = response.and_then(|secret| secret.data).unwrap_or_default();
     let agree = data.get("agree").and_then(Value::as_bool).unwrap_or(false);
     let code = if agree { 0 } else { MEMBERS_DIFFER };
     let (ui, format) = invocation.printer();
     if format != Format::Table {
         let fields = data.into_iter().collect::<Vec<_>>();
-        return match output::print(ui, format, Document::object(fields)) {
-            0 => Ok(code),
-            failed => Err(failed),
-        };
+        return output::print(ui, format, Document::object(fields)).and(exit(code));
     }
     let servers = data.get("servers").and_then(Value::as_array).map(Vec::as_slice).unwrap_or_default();
     let majority = data.get("majority").and_then(Value::as_bool).unwrap_or(true);
@@ -112,7 +93,7 @@ pub fn verify(invocation: &mut Invocation<'_, '_>) -> Outcome {
     if let Some(advice) = advice {
         ui.warn(advice);
     }
-    Ok(code)
+    exit(code)
 }
 
 /// Returns the digest of each member as a table, and advice if they differ.
@@ -143,8 +124,15 @@ fn comparison(servers: &[Value], majority: bool) -> (String, Option<&'static str
     (table, advice)
 }
 
+flags! {
+    /// Flags of `operator raft remove-peer`.
+    pub struct RemoveFlags {
+        yes: bool => YES,
+    }
+}
+
 /// Runs `operator raft remove-peer`, which removes a member from the cluster.
-pub fn remove_peer(invocation: &mut Invocation<'_, '_>) -> Outcome {
+pub fn remove_peer(invocation: &mut Invocation<'_, '_>, flags: &RemoveFlags) -> Outcome {
     expect_arg_count(invocation, &[1], "1")?;
     let name = invocation.args[0].trim().to_owned();
     let body = json!({"server_id": name});
@@ -156,16 +144,16 @@ pub fn remove_peer(invocation: &mut Invocation<'_, '_>) -> Outcome {
         let text =
             format!("There is no peer {name:?}, so none was removed. The peers are {}.", known.join(", "));
         invocation.ui.warn(&text);
-        return Ok(0);
+        return Ok(());
     }
-    invocation.confirm(&format!(
+    invocation.confirm(flags.yes, &format!(
         "This removes {name} from the cluster. It stops serving. To join again, it needs an empty data directory."
     ))?;
-    let response = session.call("PUT", "sys/storage/raft/remove-peer", &[], Some(&body));
-    response
-        .map_err(|error| invocation.report_api_error("Error removing the peer from raft cluster", &error))?;
+    session
+        .call("PUT", "sys/storage/raft/remove-peer", &[], Some(&body))
+        .context("Error removing the peer from raft cluster")?;
     invocation.ui.output("Peer removed successfully!");
-    Ok(0)
+    Ok(())
 }
 
 /// Returns the node IDs of all members. Empty if the server does not return them.
@@ -182,10 +170,9 @@ pub fn promote(invocation: &mut Invocation<'_, '_>) -> Outcome {
     expect_arg_count(invocation, &[1], "1")?;
     let body = json!({"server_id": invocation.args[0].trim()});
     let session = invocation.session()?;
-    let response = session.call("PUT", "sys/storage/raft/promote", &[], Some(&body));
-    response.map_err(|error| invocation.report_api_error("Error promoting server", &error))?;
+    session.call("PUT", "sys/storage/raft/promote", &[], Some(&body)).context("Error promoting server")?;
     invocation.ui.output("Server promoted successfully!");
-    Ok(0)
+    Ok(())
 }
 
 /// Runs `operator raft demote`, which makes a voter a non-voter.
@@ -193,53 +180,64 @@ pub fn demote(invocation: &mut Invocation<'_, '_>) -> Outcome {
     expect_arg_count(invocation, &[1], "1")?;
     let body = json!({"server_id": invocation.args[0].trim()});
     let session = invocation.session()?;
-    let response = session.call("PUT", "sys/storage/raft/demote", &[], Some(&body));
-    response.map_err(|error| invocation.report_api_error("Error demoting server", &error))?;
+    session.call("PUT", "sys/storage/raft/demote", &[], Some(&body)).context("Error demoting server")?;
     invocation.ui.output("Server demoted successfully!");
-    Ok(0)
+    Ok(())
+}
+
+flags! {
+    /// Flags of `operator raft join`.
+    pub struct JoinFlags {
+        leader_ca_cert: String => "CA certificate of the leader's API, as PEM text or @file.",
+        leader_client_cert: String => "Client certificate for the leader, as PEM text or @file.",
+        leader_client_key: String => "Private key of that certificate, as PEM text or @file.",
+        retry: bool => "Keep trying in the background.",
+        non_voter: bool => "Join as a non-voter.",
+        auto_join_scheme: String => "URL scheme of discovered addresses.",
+        auto_join_port: i64 => "Port of discovered addresses.",
+    }
 }
 
 /// Runs `operator raft join`, which lets this node join a cluster.
-pub fn join(invocation: &mut Invocation<'_, '_>) -> Outcome {
+pub fn join(invocation: &mut Invocation<'_, '_>, flags: &JoinFlags) -> Outcome {
     expect_arg_count(invocation, &[0, 1], "0 or 1")?;
     let target = invocation.args.first().map(|target| target.trim().to_owned()).unwrap_or_default();
     // As in Vault, an argument with a provider describes how to discover the leader.
     let (address, auto_join) =
         if target.contains("provider=") { (String::new(), target) } else { (target, String::new()) };
-    let mut pem = |flag: &str| text_or_file(invocation, flag);
-    let (ca, cert, key) = (pem("leader-ca-cert")?, pem("leader-client-cert")?, pem("leader-client-key")?);
-    let flags = &invocation.flags;
+    let ca = text_or_file("leader-ca-cert", &flags.leader_ca_cert)?;
+    let cert = text_or_file("leader-client-cert", &flags.leader_client_cert)?;
+    let key = text_or_file("leader-client-key", &flags.leader_client_key)?;
     let body = json!({
         "leader_api_addr": address,
         "leader_ca_cert": ca,
         "leader_client_cert": cert,
         "leader_client_key": key,
-        "retry": flags.bool("retry"),
-        "non_voter": flags.bool("non-voter"),
+        "retry": flags.retry,
+        "non_voter": flags.non_voter,
         "auto_join": auto_join,
-        "auto_join_scheme": flags.text("auto-join-scheme").unwrap_or_default(),
-        "auto_join_port": flags.int("auto-join-port").unwrap_or(0),
+        "auto_join_scheme": flags.auto_join_scheme,
+        "auto_join_port": flags.auto_join_port,
     });
     let session = invocation.session()?;
-    let response = session.raw_json("POST", "sys/storage/raft/join", Some(&body));
-    let response = response
-        .map_err(|error| invocation.report_api_error("Error joining the node to the Raft cluster", &error))?;
+    let response = session
+        .raw_json("POST", "sys/storage/raft/join", Some(&body))
+        .context("Error joining the node to the Raft cluster")?;
     let joined = response.get("joined").and_then(Value::as_bool).unwrap_or(false);
     let (ui, format) = invocation.printer();
     if format != Format::Table {
-        return Ok(output::print(ui, format, Document::object([("joined", joined)])));
+        return output::print(ui, format, Document::object([("joined", joined)]));
     }
     ui.output(&output::table(&["Key", "Value"], &[vec!["Joined".to_owned(), joined.to_string()]]));
-    Ok(0)
+    Ok(())
 }
 
-fn text_or_file(invocation: &mut Invocation<'_, '_>, flag: &str) -> Result<String, i32> {
-    let value = invocation.flags.text(flag).unwrap_or_default().trim().to_owned();
+fn text_or_file(flag: &str, value: &str) -> Outcome<String> {
+    let value = value.trim().to_owned();
     let Some(path) = value.strip_prefix('@') else { return Ok(value) };
-    let bytes =
-        data::read_file(path).map_err(|why| invocation.fail(&format!("Failed to parse -{flag}: {why}")))?;
+    let bytes = data::read_file(path).map_err(|why| format!("Failed to parse -{flag}: {why}"))?;
     String::from_utf8(bytes.to_vec())
-        .map_err(|_| invocation.fail(&format!("Failed to parse -{flag}: not a PEM file")))
+        .map_err(|_| Error::new(format!("Failed to parse -{flag}: not a PEM file")))
 }
 
 #[cfg(test)]

@@ -1,62 +1,51 @@
 //! `operator raft rebuild`.
 
-use std::path::{Path, PathBuf};
-
 use crate::{
-    cli::{Flag, Invocation, Kind, Outcome, output},
+    cli::{Error, Invocation, Outcome, commands::server::StorageFlags, flags, output},
     server::{
         CommandError,
         rebuild::{ClusterState, Rebuild, RetryJoinPeer},
     },
 };
 
-/// Flags of `operator raft rebuild`.
-pub const FLAGS: &[Flag] = &[
-    Flag::new(
-        "config",
-        Kind::List,
-        "Configuration file of the server, or directory of .hcl and .json files; can be given more than once.",
-    ),
-    Flag::new("data-dir", Kind::Text, "Data directory of the server, if there is no configuration file."),
-    Flag::new("yes", Kind::Bool, "Do not ask for confirmation."),
-    Flag::new(
-        "force",
-        Kind::Bool,
-        "Continue even if no leader answers. Data that only this node has are lost permanently.",
-    ),
-];
+flags! {
+    /// Flags of `operator raft rebuild`.
+    pub struct RebuildFlags {
+        storage: StorageFlags,
+        yes: bool => "Do not ask for confirmation.",
+        force: bool =>
+            "Continue even if no leader answers. Data that only this node has are lost permanently.",
+    }
+}
 
 /// Runs `operator raft rebuild`, which deletes the data of a damaged node.
-pub fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
+pub fn run(invocation: &mut Invocation<'_, '_>, flags: &RebuildFlags) -> Outcome {
     invocation.expect_args(0)?;
-    let rebuild = open(invocation)?;
+    let rebuild = open(invocation, &flags.storage)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime =
-        runtime.map_err(|error| invocation.fail(&format!("cannot start the event loop: {error}")))?;
+    let runtime = runtime.map_err(|error| format!("cannot start the event loop: {error}"))?;
     let peers = runtime.block_on(rebuild.peers());
     invocation.ui.output(&summary(&rebuild, &peers));
     if !peers.iter().any(|peer| peer.cluster.has_leader()) {
-        if !invocation.flags.bool("force") {
-            return Err(invocation.fail(NO_LEADER));
+        if !flags.force {
+            return Err(Error::new(NO_LEADER));
         }
         invocation
             .ui
             .warn("WARNING! No leader of the cluster answers. Data that only this node has are lost.");
     }
-    if !invocation.flags.bool("yes") && !confirm(invocation)? {
-        return Err(invocation.fail("Nothing was changed."));
+    if !flags.yes && !confirm(invocation)? {
+        return Err(Error::new("Nothing was changed."));
     }
     let next = next_steps(&rebuild);
     let kept = rebuild.remove_data().map_err(|CommandError(why)| {
-        invocation.fail(&format!(
-            "Error deleting the data: {why}\nRun this command again before you start the server."
-        ))
+        format!("Error deleting the data: {why}\nRun this command again before you start the server.")
     })?;
     if let Some(kept) = kept {
         invocation.ui.output(&format!("\nThe snapshots were not deleted. They are in {}.", kept.display()));
     }
     invocation.ui.output(&next);
-    Ok(0)
+    Ok(())
 }
 
 const NO_LEADER: &str = "\
@@ -64,16 +53,16 @@ No leader of the cluster answers, so this node may have the only copy of the dat
 Nothing was changed. Start and unseal enough other nodes, and list them in the configuration (retry_join).
 Or use -force if the data of this node are not needed.";
 
-fn open(invocation: &mut Invocation<'_, '_>) -> Result<Rebuild, i32> {
-    let paths: Vec<PathBuf> = invocation.flags.list("config").into_iter().map(PathBuf::from).collect();
-    let directory = invocation.flags.text("data-dir").map(str::to_owned);
+fn open(invocation: &mut Invocation<'_, '_>, flags: &StorageFlags) -> Outcome<Rebuild> {
     let environment = invocation.environment;
-    let open = match (paths.is_empty(), directory) {
-        (false, None) => Rebuild::from_config(&paths, |name| environment.variable(name).map(str::to_owned)),
-        (true, Some(directory)) => Rebuild::from_directory(Path::new(&directory)),
-        _ => return Err(invocation.fail("Either -config or -data-dir must be given.")),
+    let open = match (flags.config.is_empty(), &flags.data_dir) {
+        (false, None) => {
+            Rebuild::from_config(&flags.config, |name| environment.variable(name).map(str::to_owned))
+        }
+        (true, Some(directory)) => Rebuild::from_directory(directory),
+        _ => return Err(Error::new("Either -config or -data-dir must be given.")),
     };
-    open.map_err(|CommandError(why)| invocation.fail(&why))
+    open.map_err(Error::from)
 }
 
 /// Describes the node, the data that will be deleted, and the responses of the other members.
@@ -129,7 +118,7 @@ pub fn describe_answer(state: &ClusterState) -> String {
     }
 }
 
-fn confirm(invocation: &mut Invocation<'_, '_>) -> Result<bool, i32> {
+fn confirm(invocation: &mut Invocation<'_, '_>) -> Outcome<bool> {
     let question =
         "\nThis deletes all data of this node. Its peers then send them again.\nType \"yes\" to continue: ";
     invocation.ask_yes_or_no(question)

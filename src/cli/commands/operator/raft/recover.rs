@@ -1,10 +1,10 @@
 //! `operator raft recover`.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use super::rebuild::describe_answer;
 use crate::{
-    cli::{Flag, Invocation, Kind, Outcome, output},
+    cli::{Error, Invocation, Outcome, commands::server::StorageFlags, flags, output},
     server::{
         CommandError,
         rebuild::ClusterState,
@@ -12,68 +12,46 @@ use crate::{
     },
 };
 
-/// Flags of `operator raft recover`.
-pub const FLAGS: &[Flag] = &[
-    Flag::new(
-        "config",
-        Kind::List,
-        "Configuration file of the server, or directory of .hcl and .json files; can be given more than once.",
-    ),
-    Flag::new("data-dir", Kind::Text, "Data directory of the server, if there is no configuration file."),
-    Flag::new("inspect", Kind::Bool, "Only show the state of this node. Nothing is changed."),
-    Flag::new(
-        "out",
-        Kind::Text,
-        "With -inspect: write the state of this node to a file, for use with -from.",
-    ),
-    Flag::new(
-        "from",
-        Kind::List,
-        "File that another survivor wrote with -inspect -out; can be given more than once.",
-    ),
-    Flag::new(
-        "new-cluster",
-        Kind::Bool,
-        "For tests with a copy of a disk: create a separate cluster. The original cluster keeps running.",
-    ),
-    Flag::new("yes", Kind::Bool, "Do not ask for confirmation."),
-    Flag::new(
-        "force",
-        Kind::Bool,
-        "Recover this node even if another survivor has newer data, or the cluster has a leader. Those data are lost permanently.",
-    ),
-];
+flags! {
+    /// Flags of `operator raft recover`.
+    pub struct RecoverFlags {
+        storage: StorageFlags,
+        inspect: bool => "Only show the state of this node. Nothing is changed.",
+        out: Option<PathBuf> => "With -inspect: write the state of this node to a file, for use with -from.",
+        from: Vec<PathBuf> =>
+            "File that another survivor wrote with -inspect -out; can be given more than once.",
+        new_cluster: bool =>
+            "For tests with a copy of a disk: create a separate cluster. The original cluster keeps running.",
+        yes: bool => "Do not ask for confirmation.",
+        force: bool =>
+            "Recover this node even if another survivor has newer data, or the cluster has a leader. Those \
+             data are lost permanently.",
+    }
+}
 
 /// Runs `operator raft recover`, which recovers a cluster that lost its quorum.
-pub fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
+pub fn run(invocation: &mut Invocation<'_, '_>, flags: &RecoverFlags) -> Outcome {
     invocation.expect_args(0)?;
-    let out = invocation.flags.text("out").map(PathBuf::from);
-    let inspect = invocation.flags.bool("inspect");
-    if out.is_some() && !inspect {
-        return Err(invocation.fail("-out requires -inspect."));
+    if flags.out.is_some() && !flags.inspect {
+        return Err(Error::new("-out requires -inspect."));
     }
-    let mut others = Vec::new();
-    let files: Vec<PathBuf> = invocation.flags.list("from").into_iter().map(PathBuf::from).collect();
-    for path in files {
-        let report = SurvivorReport::read(&path);
-        others.push(report.map_err(|CommandError(why)| invocation.fail(&why))?);
-    }
-    let survivor = open(invocation)?;
-    let ranking = rank(&survivor.report, &others).map_err(|CommandError(why)| invocation.fail(&why))?;
+    let others = flags.from.iter().map(|path| SurvivorReport::read(path)).collect::<Result<Vec<_>, _>>()?;
+    let survivor = open(invocation, &flags.storage)?;
+    let ranking = rank(&survivor.report, &others)?;
     invocation.ui.output(&summary(&survivor, &ranking));
-    if inspect {
-        if let Some(out) = out {
-            survivor.report.write(&out).map_err(|CommandError(why)| invocation.fail(&why))?;
+    if flags.inspect {
+        if let Some(out) = &flags.out {
+            survivor.report.write(out)?;
             invocation.ui.output(&format!("\nWritten to {}.", out.display()));
         }
-        return Ok(0);
+        return Ok(());
     }
-    let mode = match invocation.flags.bool("new-cluster") {
+    let mode = match flags.new_cluster {
         true => RecoveryMode::Copy,
         false => RecoveryMode::Successor,
     };
     if mode == RecoveryMode::Successor {
-        check_quorum_lost(invocation, &survivor)?;
+        check_quorum_lost(invocation, flags, &survivor)?;
     }
     let best = ranking.survivors[0];
     if best.raft_id != survivor.report.raft_id && !survivor.pending {
@@ -81,50 +59,51 @@ pub fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
             "Node {:?} has newer data. Recover that one, and delete the data of this one (operator raft rebuild).",
             best.node_id
         );
-        if !invocation.flags.bool("force") {
-            return Err(invocation.fail(&format!(
+        if !flags.force {
+            return Err(Error::new(format!(
                 "{text}\nNothing was changed. With -force, this node is recovered and the newer data are lost."
             )));
         }
         invocation.ui.warn(&format!("WARNING! {text}"));
     }
     invocation.ui.output(&consequences(&survivor.report, mode));
-    if !invocation.flags.bool("yes") && !invocation.ask_yes_or_no("Type \"yes\" to continue: ")? {
-        return Err(invocation.fail("Nothing was changed."));
+    if !flags.yes && !invocation.ask_yes_or_no("Type \"yes\" to continue: ")? {
+        return Err(Error::new("Nothing was changed."));
     }
     let (node_id, external_ca) = (survivor.report.node_id.clone(), survivor.report.external_ca);
     let (cluster_id, epoch) = survivor.recover(mode).map_err(|CommandError(why)| {
-        invocation.fail(&format!(
-            "Error recovering the node: {why}\nRun this command again. It continues where it stopped."
-        ))
+        format!("Error recovering the node: {why}\nRun this command again. It continues where it stopped.")
     })?;
     invocation.ui.output(&next_steps(&node_id, &cluster_id, epoch, external_ca, mode));
-    Ok(0)
+    Ok(())
 }
 
 /// Rejects the recovery while the cluster has a leader.
 /// It would stop that cluster and lose its newest data. Warns if no member can be contacted.
-fn check_quorum_lost(invocation: &mut Invocation<'_, '_>, survivor: &Survivor) -> Result<(), i32> {
+fn check_quorum_lost(
+    invocation: &mut Invocation<'_, '_>,
+    flags: &RecoverFlags,
+    survivor: &Survivor,
+) -> Outcome {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime =
-        runtime.map_err(|error| invocation.fail(&format!("cannot start the event loop: {error}")))?;
+    let runtime = runtime.map_err(|error| format!("cannot start the event loop: {error}"))?;
     let peers = runtime.block_on(survivor.peers());
     if peers.is_empty() {
         invocation.ui.warn(LEADER_UNKNOWN);
     }
     let Some(peer) = peers.iter().find(|peer| peer.cluster.has_leader()) else { return Ok(()) };
     let text = format!("The cluster has a leader: {} {}.", peer.address, describe_answer(&peer.cluster));
-    if invocation.flags.bool("force") {
+    if flags.force {
         invocation.ui.warn(&format!("WARNING! {text} It stops serving when it connects to this node."));
         return Ok(());
     }
     if let ClusterState::Recovered(_) = peer.cluster {
-        return Err(invocation.fail(&format!(
+        return Err(Error::new(format!(
             "{text}\nNothing was changed. To let this node join it, delete the data of this node (operator raft rebuild)\n\
              and start it."
         )));
     }
-    Err(invocation.fail(&format!(
+    Err(Error::new(format!(
         "{text}\nNothing was changed, because the quorum is not lost. Start this node to rejoin. If it is damaged, delete its\n\
          data (operator raft rebuild). With -force, it becomes a separate cluster and the current one stops serving."
     )))
@@ -134,21 +113,21 @@ const LEADER_UNKNOWN: &str = "\
 WARNING! It is unknown whether the cluster still has a leader, because no other member is known. Use -config with
 retry_join addresses to check. If there is a leader, this recovery stops the running cluster.";
 
-fn open(invocation: &mut Invocation<'_, '_>) -> Result<Survivor, i32> {
-    let paths: Vec<PathBuf> = invocation.flags.list("config").into_iter().map(PathBuf::from).collect();
-    let directory = invocation.flags.text("data-dir").map(str::to_owned);
+fn open(invocation: &mut Invocation<'_, '_>, flags: &StorageFlags) -> Outcome<Survivor> {
     let environment = invocation.environment;
-    let open = match (paths.is_empty(), directory) {
-        (false, None) => Survivor::from_config(&paths, |name| environment.variable(name).map(str::to_owned)),
-        (true, Some(directory)) => Survivor::from_directory(Path::new(&directory)),
+    let open = match (flags.config.is_empty(), &flags.data_dir) {
+        (false, None) => {
+            Survivor::from_config(&flags.config, |name| environment.variable(name).map(str::to_owned))
+        }
+        (true, Some(directory)) => Survivor::from_directory(directory),
         _ => {
-            return Err(invocation.fail(
+            return Err(Error::new(
                 "Either -config or -data-dir must be given. On the node whose data you want to keep, stop the server and run \
                  `keystead operator raft recover -config=FILE` with its configuration file.",
             ));
         }
     };
-    open.map_err(|CommandError(why)| invocation.fail(&why))
+    open.map_err(Error::from)
 }
 
 /// Describes the node, the other survivors, and which data may be lost.
@@ -263,7 +242,7 @@ fn next_steps(node_id: &str, cluster_id: &str, epoch: u64, external_ca: bool, mo
 
 #[cfg(test)]
 mod tests {
-    use std::{sync::mpsc, time::Duration};
+    use std::{path::Path, sync::mpsc, time::Duration};
 
     use keystead_raft::{Directory, Identity, test_support::entry};
     use keystead_storage::{
@@ -271,7 +250,6 @@ mod tests {
         RecordKey, Txn, Write,
     };
 
-    use super::*;
     use crate::{
         cli::{Environment, Ui, run},
         seal::{InitParams, init},

@@ -20,40 +20,40 @@ use super::{
 use crate::{
     api::SNAPSHOT_ROOT_HEADER,
     backup::read_meta,
-    cli::{Flag, Invocation, Kind, Outcome, RequestMode, Session, confirm::YES},
+    cli::{Error, Invocation, Outcome, RequestMode, Session, confirm::YES, flags},
     logical::time::rfc3339,
 };
 
-/// Flags of `operator raft snapshot restore`.
-pub const FLAGS: &[Flag] = &[
-    Flag::new("force", Kind::Bool, "Also accept a snapshot of another vault."),
-    Flag::new("revoke-tokens", Kind::Bool, "Revoke all tokens, including those in the snapshot."),
-    Flag::new(
-        "shares",
-        Kind::Bool,
-        "Decrypt the snapshot with the unseal keys of its time. Enter them at the prompt, after FILE, or with - on stdin.",
-    ),
-    Flag::new("no-backup", Kind::Bool, "Do not save a snapshot of the current data first."),
-    YES,
-];
+flags! {
+    /// Flags of `operator raft snapshot restore`.
+    pub struct RestoreFlags {
+        force: bool => "Also accept a snapshot of another vault.",
+        revoke_tokens: bool => "Revoke all tokens, including those in the snapshot.",
+        shares: bool =>
+            "Decrypt the snapshot with the unseal keys of its time. Enter them at the prompt, after FILE, \
+             or with - on stdin.",
+        no_backup: bool => "Do not save a snapshot of the current data first.",
+        yes: bool => YES,
+    }
+}
 
 /// Runs `operator raft snapshot restore`, which replaces the data of a cluster by a snapshot.
-pub fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
-    let shares = invocation.flags.bool("shares");
-    if invocation.args.is_empty() || (!shares && invocation.args.len() > 1) {
+pub fn run(invocation: &mut Invocation<'_, '_>, flags: &RestoreFlags) -> Outcome {
+    if invocation.args.is_empty() || (!flags.shares && invocation.args.len() > 1) {
         expect_arg_count(invocation, &[1], "1")?;
     }
     let path = PathBuf::from(invocation.args[0].trim());
     if let Err(error) = File::open(&path) {
-        invocation.ui.error(&format!("Error opening snapshot file {}: {error}", path.display()));
-        return Err(2);
+        return Err(
+            Error::new(format!("Error opening snapshot file {}: {error}", path.display())).with_code(2)
+        );
     }
-    let target = match invocation.flags.bool("force") {
+    let target = match flags.force {
         true => "sys/storage/raft/snapshot-force",
         false => "sys/storage/raft/snapshot",
     };
     let switches = [
-        ("revoke_tokens", invocation.flags.bool("revoke-tokens")),
+        ("revoke_tokens", flags.revoke_tokens),
         ("name_deletions", invocation.request_mode == RequestMode::Send),
     ];
     let query: Vec<_> =
@@ -61,9 +61,12 @@ pub fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
     let session = invocation.session()?;
     let replaces_state = replaces_state(invocation, &session);
     let key_warning = if replaces_state { transit_warning(&session) } else { None };
-    let backup =
-        if replaces_state { back_up(invocation, &session, &path, key_warning.as_deref())? } else { None };
-    let root = if shares { Some(root_header(invocation)?) } else { None };
+    let backup = if replaces_state {
+        back_up(invocation, flags, &session, &path, key_warning.as_deref())?
+    } else {
+        None
+    };
+    let root = if flags.shares { Some(root_header(invocation)?) } else { None };
     let response =
         session.upload(target, &query, &path, root, upload_progress(std::io::stderr().is_terminal()));
     invocation.ui.progress("");
@@ -75,7 +78,7 @@ pub fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
             Some(backup) => invocation.ui.warn(&format!("The previous data are in {}.", backup.display())),
             None => {}
         }
-        return Err(invocation.report_api_error("Error installing the snapshot", &error));
+        return Err(Error::api("Error installing the snapshot", &error));
     }
     if let Some(backup) = backup {
         let text = format!("Saved the previous data in {}.", backup.display());
@@ -101,8 +104,8 @@ pub fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
     if replaces_state {
         wait_for_auto_unseal(invocation, &session)?;
     }
-    warn_about_invalid_token(invocation, &session);
-    Ok(0)
+    warn_about_invalid_token(invocation, flags, &session);
+    Ok(())
 }
 
 /// Whether the status of a failed restore proves that the data are unchanged.
@@ -112,14 +115,16 @@ fn changed_nothing(status: Option<u16>) -> bool {
 }
 
 /// Waits while a single node restores the snapshot of another vault and unseals itself.
-fn wait_for_auto_unseal(invocation: &mut Invocation<'_, '_>, session: &Session) -> Result<(), i32> {
+fn wait_for_auto_unseal(invocation: &mut Invocation<'_, '_>, session: &Session) -> Outcome {
     const TIMEOUT: Duration = Duration::from_secs(600);
     let deadline = Instant::now() + TIMEOUT;
     let is_restoring = |status: Value| status["recovery_seal"] == true && status["sealed"] == true;
     while seal_status(invocation, session).is_some_and(is_restoring) {
         if Instant::now() > deadline {
-            invocation.ui.error("The node has the snapshot, but is still sealed. Its log has the reason.");
-            return Err(2);
+            return Err(Error::new(
+                "The node has the snapshot, but is still sealed. Its log has the reason.",
+            )
+            .with_code(2));
         }
         std::thread::sleep(Duration::from_millis(100));
     }
@@ -168,26 +173,26 @@ fn transit_warning(session: &Session) -> Option<String> {
 /// Returns its path, or `None` without a backup.
 fn back_up(
     invocation: &mut Invocation<'_, '_>,
+    flags: &RestoreFlags,
     session: &Session,
     path: &Path,
     key_warning: Option<&str>,
-) -> Result<Option<PathBuf>, i32> {
+) -> Outcome<Option<PathBuf>> {
     // The server reports the problem with an invalid file.
     let Some(meta) = File::open(path).ok().and_then(|file| read_meta(file).ok()) else { return Ok(None) };
     let now = rfc3339(keystead_raft::wall_ms());
-    let flags = &invocation.flags;
-    let tokens = match (flags.bool("revoke-tokens"), flags.bool("force")) {
+    let tokens = match (flags.revoke_tokens, flags.force) {
         (true, _) => "All tokens become invalid.",
         (false, true) => "Tokens that are not in the snapshot become invalid.",
         (false, false) => "Tokens created since then become invalid.",
     };
     let then = second(&rfc3339(meta.keystead.created_ms));
     let keys = key_warning.map(|warning| format!("\n{warning}")).unwrap_or_default();
-    invocation.confirm(&format!(
-        "This replaces the data of {} with those of {then}. {tokens}{keys}",
-        second(&now)
-    ))?;
-    if invocation.flags.bool("no-backup") {
+    invocation.confirm(
+        flags.yes,
+        &format!("This replaces the data of {} with those of {then}. {tokens}{keys}", second(&now)),
+    )?;
+    if flags.no_backup {
         return Ok(None);
     }
     let backup = backup_path(&std::env::current_dir().unwrap_or_default(), &now);
@@ -197,7 +202,7 @@ fn back_up(
         Err(SaveError::Api(error)) => error.to_string(),
     };
     invocation.ui.warn(&format!("Cannot save the current data before the restore: {why}"));
-    invocation.confirm("Without a snapshot of the current data, the restore cannot be undone.")?;
+    invocation.confirm(flags.yes, "Without a snapshot of the current data, the restore cannot be undone.")?;
     Ok(None)
 }
 
@@ -216,13 +221,13 @@ fn second(time: &str) -> String {
 }
 
 /// Explains how to get a new token, if the restore made the current one invalid.
-fn warn_about_invalid_token(invocation: &mut Invocation<'_, '_>, session: &Session) {
+fn warn_about_invalid_token(invocation: &mut Invocation<'_, '_>, flags: &RestoreFlags, session: &Session) {
     let refused = session.token().is_some()
         && session.preflight("auth/token/lookup-self").is_err_and(|error| error.status() == Some(403));
     if refused {
         let program = invocation.program.command();
-        let text = match invocation.flags.bool("revoke-tokens") {
-            false if invocation.flags.bool("force") => {
+        let text = match flags.revoke_tokens {
+            false if flags.force => {
                 "Your token is invalid now. Log in with a token or a password of the restored vault."
                     .to_owned()
             }
@@ -251,13 +256,13 @@ fn upload_progress(terminal: bool) -> impl Fn(u64) + Send + Sync + 'static {
 }
 
 /// Returns the header with the root key of the snapshot. The key shares are not sent.
-fn root_header(invocation: &mut Invocation<'_, '_>) -> Result<(HeaderName, HeaderValue), i32> {
+fn root_header(invocation: &mut Invocation<'_, '_>) -> Outcome<(HeaderName, HeaderValue)> {
     let (_, keys) = read_keys(invocation)?;
-    let config = seal_config(invocation, &keys)?;
+    let config = seal_config(&keys)?;
     let root = recover_root_key(invocation, &config)?;
     let text = Zeroizing::new(STANDARD.encode(root.expose()));
-    let mut value = HeaderValue::from_str(&text)
-        .map_err(|error| invocation.fail(&format!("The root key cannot be sent: {error}")))?;
+    let mut value =
+        HeaderValue::from_str(&text).map_err(|error| format!("The root key cannot be sent: {error}"))?;
     value.set_sensitive(true);
     Ok((HeaderName::from_static(SNAPSHOT_ROOT_HEADER), value))
 }

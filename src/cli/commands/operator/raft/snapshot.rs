@@ -15,20 +15,13 @@ use super::expect_arg_count;
 use crate::{
     backup::{self, Backup, BackupError, Contents, KeyRecords},
     barrier::Barrier,
-    cli::{Document, Flag, Format, Invocation, Kind, Outcome, RequestError, Session, Ui, output},
+    cli::{Document, Error, Format, Invocation, Outcome, RequestError, Session, Ui, exit, flags, output},
     logical::{record::kind, time::rfc3339},
     seal::{SealConfig, Share},
     secret::RootKey,
 };
 
 const PATH: &str = "sys/storage/raft/snapshot";
-
-/// Flags of `operator raft snapshot verify`.
-pub const VERIFY_FLAGS: &[Flag] = &[Flag::new(
-    "deep",
-    Kind::Bool,
-    "Also decrypt all data with the unseal keys. Enter them at the prompt, after FILE, or with - on stdin.",
-)];
 
 /// A progress display on the terminal that is updated at most five times per second.
 pub struct ProgressDisplay {
@@ -153,13 +146,10 @@ pub fn save(invocation: &mut Invocation<'_, '_>) -> Outcome {
     let path = PathBuf::from(invocation.args[0].trim());
     let session = invocation.session()?;
     save_to(invocation.ui, &session, &path).map_err(|error| match error {
-        SaveError::File(text) => {
-            invocation.ui.error(&text);
-            2
-        }
-        SaveError::Api(error) => invocation.report_api_error("Error taking the snapshot", &error),
+        SaveError::File(text) => Error::new(text).with_code(2),
+        SaveError::Api(error) => Error::api("Error taking the snapshot", &error),
     })?;
-    Ok(0)
+    Ok(())
 }
 
 /// Why a snapshot was not saved to a file.
@@ -198,12 +188,10 @@ fn read(
     invocation: &mut Invocation<'_, '_>,
     what: &'static str,
     mut sink: impl FnMut(&keystead_storage::SnapshotItem) -> Result<(), BackupError>,
-) -> Result<Backup, i32> {
+) -> Outcome<Backup> {
     let path = invocation.args[0].trim().to_owned();
-    let file = File::open(&path).map_err(|error| {
-        invocation.ui.error(&format!("Error opening snapshot file {path}: {error}"));
-        2
-    })?;
+    let file = File::open(&path)
+        .map_err(|error| Error::new(format!("Error opening snapshot file {path}: {error}")).with_code(2))?;
     let (mut progress, mut rows) = (ProgressDisplay::new(what), 0);
     let ui = &mut invocation.ui;
     let read = backup::read(file, |item| {
@@ -212,10 +200,7 @@ fn read(
         sink(&item)
     });
     ui.progress("");
-    read.map_err(|error| {
-        invocation.ui.error(&format!("Error reading snapshot file {path}: {error}"));
-        2
-    })
+    read.map_err(|error| Error::new(format!("Error reading snapshot file {path}: {error}")).with_code(2))
 }
 
 /// Returns the metadata of a snapshot: title in tables, field name in JSON, and value.
@@ -251,7 +236,7 @@ fn facts(backup: &Backup, config: &SealConfig) -> Vec<(&'static str, &'static st
     facts
 }
 
-fn print(invocation: &mut Invocation<'_, '_>, facts: Vec<(&'static str, &'static str, Value)>) -> i32 {
+fn print(invocation: &mut Invocation<'_, '_>, facts: Vec<(&'static str, &'static str, Value)>) -> Outcome {
     let (ui, format) = invocation.printer();
     if format != Format::Table {
         return output::print(
@@ -263,42 +248,51 @@ fn print(invocation: &mut Invocation<'_, '_>, facts: Vec<(&'static str, &'static
     ui.output(&output::key_value_rows(
         facts.into_iter().map(|(name, _, value)| (name, output::format_go(&value))),
     ));
-    0
+    Ok(())
 }
 
 /// Runs `operator raft snapshot inspect`, which shows the metadata of a snapshot file.
 pub fn inspect(invocation: &mut Invocation<'_, '_>) -> Outcome {
     expect_arg_count(invocation, &[1], "1")?;
     let (backup, keys) = read_keys(invocation)?;
-    let config = seal_config(invocation, &keys)?;
-    Ok(print(invocation, facts(&backup, &config)))
+    let config = seal_config(&keys)?;
+    print(invocation, facts(&backup, &config))
+}
+
+flags! {
+    /// Flags of `operator raft snapshot verify`.
+    pub struct VerifyFlags {
+        deep: bool =>
+            "Also decrypt all data with the unseal keys. Enter them at the prompt, after FILE, or with - on \
+             stdin.",
+    }
 }
 
 /// Runs `operator raft snapshot verify`, which checks a snapshot file.
-pub fn verify(invocation: &mut Invocation<'_, '_>) -> Outcome {
-    let deep = invocation.flags.bool("deep");
-    if invocation.args.is_empty() || (!deep && invocation.args.len() > 1) {
+pub fn verify(invocation: &mut Invocation<'_, '_>, flags: &VerifyFlags) -> Outcome {
+    if invocation.args.is_empty() || (!flags.deep && invocation.args.len() > 1) {
         expect_arg_count(invocation, &[1], "1")?;
     }
     let (backup, keys) = read_keys(invocation)?;
-    let config = seal_config(invocation, &keys)?;
+    let config = seal_config(&keys)?;
     let mut facts = facts(&backup, &config);
     facts.push(("Complete", "complete", true.into()));
-    if !deep {
-        let code = print(invocation, facts);
+    if !flags.deep {
+        let printed = print(invocation, facts);
+        let code = invocation.report(printed);
         let advice = match config.shamir() {
             Some(_) => "To prove that it is authentic, use -deep.",
             None => "Only the key of its seal opens it. If that key is lost, the snapshot is lost, too.",
         };
         invocation.ui.warn(&format!("The snapshot is complete and undamaged. {advice}"));
-        return Ok(code);
+        return exit(code);
     }
     let root = recover_root_key(invocation, &config)?;
-    let barrier = keys.open(&backup, &root).map_err(|error| invocation.fail(&error.to_string()).max(2))?;
+    let barrier = keys.open(&backup, &root).map_err(|error| Error::new(error.to_string()).with_code(2))?;
     let contents = decrypt_all(invocation, &barrier)?;
     facts.push(("Authentic", "authentic", true.into()));
     facts.extend(counts(&contents));
-    Ok(print(invocation, facts))
+    print(invocation, facts)
 }
 
 fn counts(contents: &Contents) -> Vec<(&'static str, &'static str, Value)> {
@@ -310,7 +304,7 @@ fn counts(contents: &Contents) -> Vec<(&'static str, &'static str, Value)> {
 }
 
 /// Reads the snapshot file in the first argument. Returns its metadata and its key records.
-pub fn read_keys(invocation: &mut Invocation<'_, '_>) -> Result<(Backup, KeyRecords), i32> {
+pub fn read_keys(invocation: &mut Invocation<'_, '_>) -> Outcome<(Backup, KeyRecords)> {
     let mut keys = KeyRecords::default();
     let backup = read(invocation, "Read", |item| {
         keys.collect(item);
@@ -319,12 +313,12 @@ pub fn read_keys(invocation: &mut Invocation<'_, '_>) -> Result<(Backup, KeyReco
     Ok((backup, keys))
 }
 
-/// Decodes the seal configuration in a snapshot. Prints the reason if that fails.
-pub fn seal_config(invocation: &mut Invocation<'_, '_>, keys: &KeyRecords) -> Result<SealConfig, i32> {
-    keys.seal_config().map_err(|error| invocation.fail(&error.to_string()).max(2))
+/// Decodes the seal configuration in a snapshot.
+pub fn seal_config(keys: &KeyRecords) -> Outcome<SealConfig> {
+    keys.seal_config().map_err(|error| Error::new(error.to_string()).with_code(2))
 }
 
-fn decrypt_all(invocation: &mut Invocation<'_, '_>, barrier: &Barrier) -> Result<Contents, i32> {
+fn decrypt_all(invocation: &mut Invocation<'_, '_>, barrier: &Barrier) -> Outcome<Contents> {
     let mut contents = Contents::default();
     read(invocation, "Opened", |item| backup::check_item(barrier, item, &mut contents))?;
     Ok(contents)
@@ -332,9 +326,9 @@ fn decrypt_all(invocation: &mut Invocation<'_, '_>, barrier: &Barrier) -> Result
 
 /// Recovers the root key of a snapshot from key shares.
 /// They come from the arguments after the file, from stdin, or from the prompt.
-pub fn recover_root_key(invocation: &mut Invocation<'_, '_>, config: &SealConfig) -> Result<RootKey, i32> {
+pub fn recover_root_key(invocation: &mut Invocation<'_, '_>, config: &SealConfig) -> Outcome<RootKey> {
     let Some(threshold) = config.shamir().map(|(_, set)| usize::from(set.threshold)) else {
-        return Err(invocation.fail(
+        return Err(Error::new(
             "This vault has auto-unseal and no break-glass keys, so no keys can decrypt its snapshots here. A node \
              with its seals can test them, see sys/storage/raft/snapshot-auto",
         ));
@@ -349,7 +343,7 @@ pub fn recover_root_key(invocation: &mut Invocation<'_, '_>, config: &SealConfig
             false if given.is_empty() => {
                 let text =
                     format!("{} of {threshold} required keys were given; add the others", points.len());
-                return Err(invocation.fail(&text));
+                return Err(Error::new(text));
             }
             false => given.remove(0),
         };
@@ -358,36 +352,34 @@ pub fn recover_root_key(invocation: &mut Invocation<'_, '_>, config: &SealConfig
             Ok(()) => Ok(share),
             Err(rejection) => Err(rejection.to_string()),
         });
-        let share = share.map_err(|why| invocation.fail(&format!("Invalid key: {why}")).max(2))?;
+        let share = share.map_err(|why| Error::new(format!("Invalid key: {why}")).with_code(2))?;
         if points.iter().all(|point: &crate::seal::SharePoint| point.x != share.point.x) {
             points.push(share.point);
         }
     }
-    config.unwrap_root_with_shares(&points).map_err(|error| invocation.fail(&error.to_string()).max(2))
+    config.unwrap_root_with_shares(&points).map_err(|error| Error::new(error.to_string()).with_code(2))
 }
 
-fn key_arguments(invocation: &mut Invocation<'_, '_>) -> Result<Vec<Zeroizing<String>>, i32> {
+fn key_arguments(invocation: &mut Invocation<'_, '_>) -> Outcome<Vec<Zeroizing<String>>> {
     let given = invocation.args.split_off(1);
     let given: Vec<Zeroizing<String>> = given.into_iter().map(Zeroizing::new).collect();
     if !matches!(given.as_slice(), [only] if only.as_str() == "-") {
         return Ok(given);
     }
     let input = invocation.ui.read_input();
-    let input =
-        input.map_err(|error| invocation.fail(&format!("Failed to read the shares from stdin: {error}")))?;
+    let input = input.map_err(|error| format!("Failed to read the shares from stdin: {error}"))?;
     let text =
-        std::str::from_utf8(&input).map_err(|_| invocation.fail("The keys on stdin are not valid UTF-8"))?;
+        std::str::from_utf8(&input).map_err(|_| Error::new("The keys on stdin are not valid UTF-8"))?;
     Ok(text.split_whitespace().map(|share| Zeroizing::new(share.to_owned())).collect())
 }
 
-fn ask_for_key(invocation: &mut Invocation<'_, '_>, key: &str) -> Result<Zeroizing<String>, i32> {
-    if invocation.flags.bool("non-interactive") {
-        return Err(invocation.fail("Cannot ask for the keys with -non-interactive set"));
+fn ask_for_key(invocation: &mut Invocation<'_, '_>, key: &str) -> Outcome<Zeroizing<String>> {
+    if invocation.http.non_interactive {
+        return Err(Error::new("Cannot ask for the keys with -non-interactive set"));
     }
     let question = format!("{key} of the snapshot (will be hidden): ");
-    let response = invocation.ui.ask_hidden(&question, false);
-    response.map_err(|error| {
-        invocation.fail(&format!(
+    invocation.ui.ask_hidden(&question, false).map_err(|error| {
+        Error::new(format!(
             "Cannot ask for the keys ({error}). Add them after FILE, or use - and enter them on stdin"
         ))
     })
