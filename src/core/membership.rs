@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
+use keystead_client::documents::NodeAddress;
 use keystead_raft::{
     AutopilotConfig, AutopilotState, BoxFuture, ClusterTlsKeys, KeyRotation, MembershipError, NodeStatus,
     Problem, StopSafety, Verification,
 };
-use serde_json::{Map, Value};
 
 use crate::logical::ApiError;
 
@@ -37,6 +37,11 @@ pub struct MemberState {
     pub round_trip: Option<Duration>,
 }
 
+/// Formats a round trip as a duration of Go, in milliseconds with one decimal place.
+pub fn round_trip_text(round_trip: Duration) -> String {
+    format!("{:.1}ms", round_trip.as_secs_f64() * 1_000.0)
+}
+
 /// What the request pipeline needs to show and change the members of the cluster.
 ///
 /// Changes run on the leader. [`ApiError::NoLeader`] means that another node leads now and nothing
@@ -45,7 +50,7 @@ pub trait Membership: Send + Sync + 'static {
     /// The name of this node in the configuration.
     fn node_id(&self) -> String;
     /// `sys/storage/raft/bootstrap/address`: the address of this node's cluster port.
-    fn own_address(&self) -> Map<String, Value>;
+    fn own_address(&self) -> NodeAddress;
     /// The API addresses of the nodes in `retry_join` that run, but have not joined yet.
     fn waiting_nodes(&self) -> BoxFuture<'_, Vec<String>>;
     /// Hands leadership to another node. The only node of a cluster does nothing.

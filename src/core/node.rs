@@ -7,11 +7,12 @@
 use std::{
     path::{Path, PathBuf},
     sync::Arc,
-    time::Duration,
 };
 
+use keystead_client::documents::{
+    HaNode, LeaderStatus, RaftServer, SealStatus, SealWrap, ShareFacts, UnsealCandidate,
+};
 use keystead_raft::{BoxFuture, Consensus};
-use keystead_storage::LogEngineName;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::{Map, Value};
@@ -33,7 +34,7 @@ pub trait Node: Membership {
     fn unsealed(&self) -> Option<Arc<Unsealed>>;
     /// The replica of this node; `None` before the node belongs to a vault.
     fn replica(&self) -> Option<Arc<dyn Consensus>>;
-    /// The seal state.
+    /// The seal state. The handler adds the versions, the storage and the warnings.
     fn seal_status(&self) -> SealStatus;
     /// The auto-unseal seals of this node.
     fn seal_backends(&self) -> Vec<SealBackend>;
@@ -87,8 +88,7 @@ pub trait Node: Membership {
     /// `sys/storage/raft/bootstrap/epoch`: exchanges the cluster ids and epochs of two nodes.
     fn compare_clusters(&self, body: &Map<String, Value>) -> Result<Map<String, Value>, ApiError>;
     /// `sys/storage/raft/bootstrap/challenge`, on the leader. Returns the data of the response.
-    fn raft_challenge(&self, body: Map<String, Value>)
-    -> BoxFuture<'_, Result<Map<String, Value>, ApiError>>;
+    fn raft_challenge(&self) -> BoxFuture<'_, Result<Map<String, Value>, ApiError>>;
     /// `sys/storage/raft/bootstrap/answer`, on the leader. Returns the data of the response.
     fn raft_answer(&self, body: Map<String, Value>) -> BoxFuture<'_, Result<Map<String, Value>, ApiError>>;
     /// Joins this node to a cluster. Returns false if it retries in the background.
@@ -158,94 +158,6 @@ pub const REACHES_NO_MEMBER: &str = "reaches no member";
 /// The console offers no initialization when it finds this text.
 pub const CANNOT_JOIN_YET: &str = "cannot join a cluster yet";
 
-/// The response of `sys/seal-status` and `sys/unseal`.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct SealStatus {
-    /// Type of the seal: `shamir`, or the type of the auto-unseal.
-    pub seal_type: String,
-    /// Whether the vault has auto-unseal.
-    ///
-    /// `shares` are then recovery keys, which cannot unseal, unless `break_glass` is set.
-    pub recovery_seal: bool,
-    /// Whether break-glass keys can unseal the node, because it is sealed in spite of auto-unseal.
-    ///
-    /// `threshold` and `shares` are then those of the break-glass keys.
-    pub break_glass: bool,
-    /// Whether the configuration names other seals, to which key holders must migrate the vault.
-    pub migration: bool,
-    /// Whether the vault is initialized.
-    pub initialized: bool,
-    /// Whether this node is sealed.
-    pub sealed: bool,
-    /// Number of shares needed.
-    pub threshold: u32,
-    /// Number of shares that exist.
-    pub shares: u32,
-    /// Number of distinct shares entered so far.
-    pub progress: u32,
-    /// Id of this unseal attempt; empty before the first share.
-    pub nonce: String,
-    /// Storage type: `raft`.
-    pub storage_type: String,
-    /// Name of the cluster, while unsealed.
-    pub cluster_name: Option<String>,
-    /// Id of the cluster, while unsealed.
-    pub cluster_id: Option<String>,
-    /// The other members, in the response to the last share of an unseal of the whole cluster.
-    pub cluster_unseal: Option<ClusterUnseal>,
-}
-
-/// The other members, which key holders can unseal together with this node.
-///
-/// It is part of the response to the last share of an unseal of the whole cluster.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ClusterUnseal {
-    /// Id for the confirmation. It can be used once.
-    pub nonce: String,
-    /// The members, in the order of joining.
-    pub members: Vec<UnsealCandidate>,
-}
-
-/// A member that key holders can choose to unseal, too.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct UnsealCandidate {
-    /// The name of the node in the configuration.
-    pub node_id: String,
-    /// `host:port` where its cluster port was reached, or the listed address if it was not reached.
-    pub cluster_addr: String,
-    /// `host:port` of its cluster port when it joined.
-    pub listed_addr: String,
-    /// SHA-256 of its public key, in hexadecimal digits.
-    pub fingerprint: String,
-    /// Its seal state.
-    pub state: MemberSealState,
-    /// Why it was not or cannot be unsealed; empty if nothing prevents it.
-    pub why: String,
-}
-
-/// The seal state of a member.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum MemberSealState {
-    /// It is unsealed.
-    Unsealed,
-    /// It is sealed.
-    Sealed,
-    /// It cannot be reached, or must not be unsealed.
-    Unfit,
-}
-
-impl MemberSealState {
-    /// Returns the name of a member's seal state in responses, such as `sealed`.
-    #[must_use]
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Unsealed => "unsealed",
-            Self::Sealed => "sealed",
-            Self::Unfit => "unfit",
-        }
-    }
-}
-
 /// The health of an auto-unseal seal, in `sys/seal-backend-status`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SealBackend {
@@ -255,81 +167,6 @@ pub struct SealBackend {
     pub unhealthy_since_ms: Option<u64>,
     /// Whether the stored seal configuration has a copy of the root key that this seal encrypted.
     pub wraps: bool,
-}
-
-/// Whether a seal can still decrypt its copy of the root key.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum WrapState {
-    /// The wrap opens and has the newest key of the seal.
-    Agrees,
-    /// The wrap opens and has an older key of the seal.
-    Stale,
-    /// There is no wrap.
-    Missing,
-    /// The seal works but does not open the wrap: its key was replaced or deleted.
-    Unopened,
-    /// The seal does not work.
-    Unreachable,
-    /// The seal is disabled.
-    Disabled,
-    /// The configuration has no stanza for the seal.
-    Unconfigured,
-}
-
-impl WrapState {
-    /// Returns the name of a seal's state in `sys/seal-backend-sync`, such as `agrees`.
-    #[must_use]
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Agrees => "agrees",
-            Self::Stale => "stale",
-            Self::Missing => "missing",
-            Self::Unopened => "does-not-open",
-            Self::Unreachable => "unreachable",
-            Self::Disabled => "disabled",
-            Self::Unconfigured => "no-stanza",
-        }
-    }
-}
-
-/// The root key as one seal has encrypted it, in `sys/seal-backend-sync`.
-///
-/// Unknown fields are empty or 0.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct SealWrap {
-    /// Name of the seal.
-    pub name: String,
-    /// Type of the seal.
-    pub kind: String,
-    /// The state of the wrap.
-    pub state: WrapState,
-    /// The generation of the root key that is wrapped.
-    pub root_generation: u32,
-    /// Id of the wrap in hexadecimal.
-    pub wrap_id: String,
-    /// Id of the seal key that made the wrap.
-    pub wrapped_by: String,
-    /// Id of the newest seal key.
-    pub key: String,
-    /// The reason for the state, if the seal reports one.
-    pub why: String,
-}
-
-impl SealWrap {
-    /// Creates the entry of a seal of which only the state is known.
-    #[must_use]
-    pub fn with_state(name: &str, state: WrapState) -> Self {
-        Self {
-            name: name.to_owned(),
-            kind: String::new(),
-            state,
-            root_generation: 0,
-            wrap_id: String::new(),
-            wrapped_by: String::new(),
-            key: String::new(),
-            why: String::new(),
-        }
-    }
 }
 
 /// A problem that an operator should fix although the node serves requests.
@@ -418,25 +255,6 @@ impl HealthFacts {
             HealthState::Active
         }
     }
-}
-
-/// The leader as an unsealed node knows it, for `sys/leader`.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct LeaderStatus {
-    /// Whether the storage supports several nodes.
-    pub ha_enabled: bool,
-    /// Whether this node is the leader and serves requests.
-    pub is_self: bool,
-    /// Time when this node became the leader, in milliseconds since the Unix epoch; 0 if it is not.
-    pub active_since_ms: u64,
-    /// Base URL of the leader's API; empty if no leader is known.
-    pub leader_address: String,
-    /// URL of the leader's cluster port; empty if no leader is known.
-    pub leader_cluster_address: String,
-    /// Highest committed index known here.
-    pub committed_index: u64,
-    /// Applied index of this node.
-    pub applied_index: u64,
 }
 
 /// The fields of `sys/init`. The node checks their combination.
@@ -562,21 +380,6 @@ pub enum BreakGlassRequest {
     },
 }
 
-/// The properties of a key share.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ShareFacts {
-    /// `unseal`, `recovery` or `break-glass`.
-    pub kind: &'static str,
-    /// Its number in its set of shares.
-    pub number: u8,
-    /// Number of shares in the set.
-    pub shares: u8,
-    /// Number of shares needed.
-    pub threshold: u8,
-    /// The generation of the root key when the set was made.
-    pub generation: u32,
-}
-
 /// The shares that a rekey replaces.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RekeyTarget {
@@ -685,44 +488,6 @@ pub struct JoinRequest {
     pub retry: bool,
     /// Whether to join as a non-voter.
     pub non_voter: bool,
-}
-
-/// A member of the cluster, in the response of `sys/storage/raft/configuration`.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct RaftServer {
-    /// The name of the node in the configuration.
-    pub node_id: String,
-    /// `host:port` of its cluster port.
-    pub address: String,
-    /// Whether this node sees it as the leader.
-    pub leader: bool,
-    /// Whether it is a voter.
-    pub voter: bool,
-    /// Time since its last response; `None` while it responds.
-    pub since_contact: Option<Duration>,
-    /// Round trip from this node; `None` for this node and for one that does not respond.
-    pub round_trip: Option<Duration>,
-}
-
-/// A member of the cluster, in the response of `sys/ha-status`.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct HaNode {
-    /// The name of the node in the configuration.
-    pub name: String,
-    /// Base URL of its API.
-    pub api_address: String,
-    /// URL of its cluster port.
-    pub cluster_address: String,
-    /// Whether it is the leader.
-    pub active: bool,
-    /// Engine of its Raft log.
-    pub log_engine: LogEngineName,
-    /// Its version; empty for a member that has not responded yet.
-    pub version: String,
-    /// Time of its last response in milliseconds since the Unix epoch.
-    ///
-    /// `None` for the leader, and for a member that has not responded yet.
-    pub last_echo_ms: Option<u64>,
 }
 
 /// The newest barrier key: its term, age and number of encryptions.

@@ -8,6 +8,10 @@ use std::{
 };
 
 use bytes::Bytes;
+use keystead_client::documents::{
+    HaNode, LeaderStatus, NodeAddress, RaftServer, SealStatus, SealWrap, ShareFacts, UnsealCandidate,
+    WrapState, rfc3339,
+};
 use keystead_raft::{
     AutopilotConfig, AutopilotState, BoxFuture, ClusterTlsKeys, Consensus, CutOff, DiskShortage,
     FEATURE_LEVEL, ForwardError, KeyRotation, LeaderInfo, Leadership, ProposeError, ProposeOutcome,
@@ -25,9 +29,8 @@ use super::{
     Core, Settings, initial_writes,
     membership::{AutopilotChange, Membership, RotationChange},
     node::{
-        BreakGlassRequest, GenerateRootRequest, HaNode, HealthFacts, InitRequest, InitResponse, JoinRequest,
-        KeyStatus, LeaderStatus, Node, RaftServer, RekeyRequest, RekeyTarget, RestoreRequest, SealBackend,
-        SealStatus, SealWrap, ShareFacts, UnsealCandidate, UnsealRequest, Warning, WrapState,
+        BreakGlassRequest, GenerateRootRequest, HealthFacts, InitRequest, InitResponse, JoinRequest,
+        KeyStatus, Node, RekeyRequest, RekeyTarget, RestoreRequest, SealBackend, UnsealRequest, Warning,
     },
 };
 use crate::{
@@ -288,19 +291,13 @@ impl Node for FakeNode {
         let sealed = self.unsealed.lock().is_none();
         SealStatus {
             seal_type: "shamir".to_owned(),
-            recovery_seal: false,
-            break_glass: false,
-            migration: false,
             initialized: *self.initialized.lock(),
             sealed,
             threshold: 2,
             shares: 3,
-            progress: 0,
-            nonce: String::new(),
-            storage_type: "raft".to_owned(),
             cluster_name: (!sealed).then(|| "test".to_owned()),
             cluster_id: (!sealed).then(|| "id".to_owned()),
-            cluster_unseal: None,
+            ..SealStatus::default()
         }
     }
 
@@ -335,6 +332,7 @@ impl Node for FakeNode {
         LeaderStatus {
             ha_enabled: true,
             is_self: self.replica.leadership.borrow().is_self,
+            active_time: rfc3339(0),
             leader_address: "https://leader:8200".to_owned(),
             ..LeaderStatus::default()
         }
@@ -351,20 +349,22 @@ impl Node for FakeNode {
             address,
             leader: true,
             voter: true,
-            since_contact: None,
-            round_trip: None,
+            protocol_version: "3".to_owned(),
+            ..RaftServer::default()
         }])
     }
 
     fn ha_nodes(&self) -> Result<Vec<HaNode>, ApiError> {
         let node = |name: &str, last_echo_ms: Option<u64>| HaNode {
-            name: name.to_owned(),
+            hostname: name.to_owned(),
             api_address: format!("https://{name}:8200"),
             cluster_address: format!("https://{name}:8201"),
-            active: last_echo_ms.is_none(),
-            log_engine: LogEngineName::Segments,
+            active_node: last_echo_ms.is_none(),
+            log_engine: LogEngineName::Segments.as_str().to_owned(),
             version: super::VERSION.to_owned(),
-            last_echo_ms,
+            upgrade_version: super::VERSION.to_owned(),
+            last_echo: last_echo_ms.map(rfc3339),
+            ..HaNode::default()
         };
         Ok(vec![node("n2", Some(1_000)), node("n1", None)])
     }
@@ -433,10 +433,7 @@ impl Node for FakeNode {
         Ok(Map::from_iter([("epoch".to_owned(), Value::from(1))]))
     }
 
-    fn raft_challenge(
-        &self,
-        _body: Map<String, Value>,
-    ) -> BoxFuture<'_, Result<Map<String, Value>, ApiError>> {
+    fn raft_challenge(&self) -> BoxFuture<'_, Result<Map<String, Value>, ApiError>> {
         Box::pin(async { Ok(Map::from_iter([("challenge".to_owned(), Value::from("c"))])) })
     }
 
@@ -510,8 +507,8 @@ impl Membership for FakeNode {
         "n1".to_owned()
     }
 
-    fn own_address(&self) -> Map<String, Value> {
-        Map::new()
+    fn own_address(&self) -> NodeAddress {
+        NodeAddress::default()
     }
 
     fn step_down(&self) -> BoxFuture<'_, Result<(), ApiError>> {

@@ -2,24 +2,11 @@
 
 use std::time::Duration;
 
-use chrono::{DateTime, SecondsFormat, Utc};
+use chrono::DateTime;
+pub use keystead_client::documents::rfc3339;
 use serde_json::Value;
 
 use crate::config::parse_duration_ns;
-
-/// Formats milliseconds since the Unix epoch as an RFC 3339 time in UTC.
-///
-/// The fraction always has nine digits, as nearly all times of Vault. Scripts cut it at fixed
-/// positions, or parse it with a format such as `%H:%M:%S.%fZ`.
-pub fn rfc3339(ms: u64) -> String {
-    let time = i64::try_from(ms).ok().and_then(DateTime::from_timestamp_millis);
-    let mut text = time.unwrap_or(DateTime::<Utc>::MAX_UTC).to_rfc3339_opts(SecondsFormat::Nanos, true);
-    // Go writes a year with more than four digits without a sign.
-    if text.starts_with('+') {
-        text.remove(0);
-    }
-    text
-}
 
 /// Parses an RFC 3339 time into milliseconds since the Unix epoch.
 ///

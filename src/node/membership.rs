@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
+use keystead_client::documents::NodeAddress;
 use keystead_raft::{
     AutopilotConfig, AutopilotState, BoxFuture, ClusterTlsKeys, KeyRotation, MembershipError, ProbeResult,
     Problem, ProposeError, Replica, StepDownError, StopSafety, Verification,
 };
-use serde_json::{Map, Value};
 
 use super::VaultNode;
 use crate::{
@@ -39,7 +39,7 @@ impl Membership for VaultNode {
         self.settings.node_id.clone()
     }
 
-    fn own_address(&self) -> Map<String, Value> {
+    fn own_address(&self) -> NodeAddress {
         VaultNode::own_address(self)
     }
 
@@ -55,7 +55,7 @@ impl Membership for VaultNode {
             };
             let health = replica.autopilot.state().servers;
             let states = replica.members.list().into_iter().map(|member| {
-                let node = nodes.iter().find(|node| node.name == member.node_id);
+                let node = nodes.iter().find(|node| node.hostname == member.node_id);
                 let server = health.iter().find(|server| server.raft_id == member.raft_id);
                 // The probe is newer than autopilot's threshold for silence.
                 let silent = is_silent(member.raft_id).then_some(Problem::Silent(member.since_contact));

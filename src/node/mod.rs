@@ -63,6 +63,7 @@ use tokio::sync::watch;
 pub use cluster_tls::external_ca::CertificateExpiry;
 pub use join::target::JoinTarget;
 pub use keys::{ClusterName, VaultKeys};
+pub use recovery::foreign_cluster::Lineage;
 pub use seals::Seals;
 
 use crate::{

@@ -6,6 +6,9 @@ use std::{
     time::Duration,
 };
 
+use keystead_client::documents::{
+    HaNode, LeaderStatus, RaftServer, SealStatus, SealWrap, ShareFacts, UnsealCandidate,
+};
 use keystead_raft::{BoxFuture, Consensus, Replica};
 use keystead_storage::{LogEngineName, SpaceLevel, units};
 use serde_json::{Map, Value};
@@ -14,14 +17,16 @@ use super::{VaultNode, keys::rotation::KeyringChange};
 use crate::{
     core::{
         VERSION,
+        membership::round_trip_text,
         node::{
-            BreakGlassRequest, GenerateRootRequest, HaNode, HealthFacts, InitRequest, InitResponse,
-            JoinRequest, KeyStatus, LeaderStatus, Node, RaftServer, RekeyRequest, RekeyTarget,
-            RestoreRequest, SealBackend, SealStatus, SealWrap, ShareFacts, UnsealCandidate, UnsealRequest,
-            Warning,
+            BreakGlassRequest, GenerateRootRequest, HealthFacts, InitRequest, InitResponse, JoinRequest,
+            KeyStatus, Node, RekeyRequest, RekeyTarget, RestoreRequest, SealBackend, UnsealRequest, Warning,
         },
     },
-    logical::{ApiError, Download},
+    logical::{
+        ApiError, Download,
+        time::{ZERO_TIME, go_duration, rfc3339},
+    },
     seal::{SealConfig, SealKind},
     secret::SecretString,
     token::Unsealed,
@@ -134,14 +139,13 @@ impl Node for VaultNode {
             migration: migration.is_some(),
             initialized: config.is_some(),
             sealed: cluster_id.is_none(),
-            threshold: set.map_or(0, |set| u32::from(set.threshold)),
-            shares: set.map_or(0, |set| u32::from(set.shares)),
-            progress,
+            threshold: set.map_or(0, |set| set.threshold.into()),
+            shares: set.map_or(0, |set| set.shares.into()),
+            progress: progress.into(),
             nonce,
-            storage_type: "raft".into(),
             cluster_name,
             cluster_id,
-            cluster_unseal: None,
+            ..SealStatus::default()
         }
     }
 
@@ -203,19 +207,23 @@ impl Node for VaultNode {
     }
 
     fn leader_status(&self) -> LeaderStatus {
-        let Some(replica) = VaultNode::replica(self) else {
-            return LeaderStatus { ha_enabled: true, ..LeaderStatus::default() };
-        };
+        let standby =
+            LeaderStatus { ha_enabled: true, active_time: ZERO_TIME.to_owned(), ..LeaderStatus::default() };
+        let Some(replica) = VaultNode::replica(self) else { return standby };
         let leadership = replica.leadership().borrow().clone();
         let leader = leadership.leader;
         LeaderStatus {
-            ha_enabled: true,
             is_self: leadership.is_self,
-            active_since_ms: leadership.active_since_ms,
+            active_time: if leadership.is_self {
+                rfc3339(leadership.active_since_ms)
+            } else {
+                standby.active_time
+            },
             leader_address: leader.as_ref().map(|l| l.api_addr.clone()).unwrap_or_default(),
             leader_cluster_address: leader.map(|l| l.cluster_addr).unwrap_or_default(),
-            committed_index: replica.committed_index(),
-            applied_index: replica.applied_index(),
+            raft_committed_index: replica.committed_index(),
+            raft_applied_index: replica.applied_index(),
+            ..standby
         }
     }
 
@@ -248,8 +256,10 @@ impl Node for VaultNode {
                 address: member.cluster_addr,
                 leader: member.leader,
                 voter: member.voter,
-                since_contact: Some(member.since_contact).filter(|silent| *silent > SILENT),
-                round_trip: member.round_trip,
+                protocol_version: "3".to_owned(),
+                silent_for: (member.since_contact > SILENT)
+                    .then(|| go_duration(member.since_contact.as_secs().try_into().unwrap_or(i64::MAX))),
+                round_trip: member.round_trip.map(round_trip_text),
             })
             .collect())
     }
@@ -266,18 +276,19 @@ impl Node for VaultNode {
             let heard_ms = silent_ms.map(|ms| now_ms.saturating_sub(u64::try_from(ms).unwrap_or(u64::MAX)));
             let heard = peer.as_ref().map(|peer| peer.version.clone()).unwrap_or_default();
             let log_on_sled = replica.node_status(member.raft_id).log_on_sled;
+            let log_engine = if log_on_sled { LogEngineName::Sled } else { LogEngineName::Segments };
+            let version = if own { VERSION.to_owned() } else { heard };
             HaNode {
-                version: if own { VERSION.to_owned() } else { heard },
-                name: member.node_id,
+                upgrade_version: version.clone(),
+                version,
+                hostname: member.node_id,
                 // The address in the latest heartbeat is newer than the one in the directory.
                 api_address: peer.map(|peer| peer.api_addr).or(listed).unwrap_or_default(),
                 cluster_address: format!("https://{}", member.cluster_addr),
-                active: member.leader,
-                log_engine: match log_on_sled {
-                    true => LogEngineName::Sled,
-                    false => LogEngineName::Segments,
-                },
-                last_echo_ms: if own { Some(now_ms) } else { heard_ms }.filter(|_| !member.leader),
+                active_node: member.leader,
+                log_engine: log_engine.as_str().to_owned(),
+                last_echo: if own { Some(now_ms) } else { heard_ms }.filter(|_| !member.leader).map(rfc3339),
+                ..HaNode::default()
             }
         });
         Ok(nodes.collect())
@@ -344,10 +355,7 @@ impl Node for VaultNode {
         self.answer_cluster_comparison(body)
     }
 
-    fn raft_challenge(
-        &self,
-        _body: Map<String, Value>,
-    ) -> BoxFuture<'_, Result<Map<String, Value>, ApiError>> {
+    fn raft_challenge(&self) -> BoxFuture<'_, Result<Map<String, Value>, ApiError>> {
         Box::pin(self.issue_challenge())
     }
 

@@ -13,6 +13,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use keystead_client::documents::SealStatus;
 use keystead_raft::{Consensus as _, ProposeOutcome, Timeouts};
 use keystead_storage::{DataDir, RequestId, Txn, Write};
 
@@ -20,7 +21,7 @@ use super::{NodeSettings, VaultNode};
 use crate::{
     core::node::{
         GenerateRootRequest, InitRequest, InitResponse, Node as _, RekeyRequest, RekeyTarget, ResetRequest,
-        RestoreRequest, SealStatus, UnsealRequest,
+        RestoreRequest, UnsealRequest,
     },
     logical::ApiError,
     seal::{self, InitParams, SealConfig, Share, SharePoint},

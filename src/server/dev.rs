@@ -10,6 +10,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use keystead_client::documents::{self, InitKeys, RaftConfiguration};
 use keystead_tls::{ClientTls, issue};
 use serde_json::{Value, json};
 
@@ -356,11 +357,10 @@ async fn initialize(nodes: &mut [DevNode]) -> Result<ClusterKeys, CommandError> 
     }
     let body = json!({ "secret_shares": shares, "secret_threshold": threshold });
     let answer = nodes[0].call("PUT", "/v1/sys/init", Some(body), None).await?;
-    let shares = answer["keys_base64"].as_array().into_iter().flatten();
-    Ok(ClusterKeys {
-        shares: shares.filter_map(|share| share.as_str().map(str::to_owned)).collect(),
-        root_token: answer["root_token"].as_str().unwrap_or_default().to_owned(),
-    })
+    let keys: InitKeys<'_> =
+        documents::parse(&answer).map_err(|_| CommandError("sys/init returned no keys".into()))?;
+    let shares = keys.keys_base64.into_iter().map(str::to_owned).collect();
+    Ok(ClusterKeys { shares, root_token: keys.root_token.to_owned() })
 }
 
 async fn unseal_all(nodes: &[DevNode], shares: &[String]) -> Result<(), CommandError> {
@@ -391,8 +391,8 @@ async fn wait_for_voters(nodes: &[DevNode], token: &str) -> Result<(), CommandEr
     let deadline = Instant::now() + START_TIMEOUT;
     loop {
         let answer = nodes[0].call("GET", "/v1/sys/storage/raft/configuration", None, Some(token)).await;
-        let servers = answer.ok().and_then(|answer| answer["data"]["config"]["servers"].as_array().cloned());
-        let voters = servers.iter().flatten().filter(|server| server["voter"] == true).count();
+        let raft = answer.ok().and_then(|answer| documents::parse::<RaftConfiguration>(&answer["data"]).ok());
+        let voters = raft.unwrap_or_default().config.servers.iter().filter(|server| server.voter).count();
         if voters == nodes.len() {
             return Ok(());
         }

@@ -10,13 +10,17 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use keystead_client::documents::{HealthStatus, LeaderStatus};
 use keystead_raft::{Identity, IdentityError};
 use keystead_storage::{DataDirReset, read_file, write_file_durably};
-use serde_json::Value;
+use serde::de::DeserializeOwned;
 
 use super::{CommandError, refuse_root, start::join_target};
 use crate::config::{self, RetryJoin, ServerConfig, StorageConfig};
-use crate::{logical::uuid, node::JoinTarget};
+use crate::{
+    logical::uuid,
+    node::{JoinTarget, Lineage},
+};
 
 /// Timeout of one request.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -226,17 +230,16 @@ pub async fn ask_peers(config: &ServerConfig, cluster_id: Option<&str>) -> Vec<R
 }
 
 async fn ask(target: &JoinTarget, cluster_id: Option<&str>, own: Option<&str>) -> ClusterState {
-    let health = match get(target, "/v1/sys/health").await {
+    let health: HealthStatus = match get(target, "/v1/sys/health").await {
         Ok(health) => health,
         Err(why) => return ClusterState::Silent(why),
     };
-    let theirs = health.get("cluster_id").and_then(Value::as_str).filter(|id| !id.is_empty());
+    let theirs = health.cluster_id.as_deref().filter(|id| !id.is_empty());
     if let (Some(theirs), Some(ours)) = (theirs, cluster_id)
         && theirs != ours
     {
-        let epoch = get(target, "/v1/sys/storage/raft/bootstrap/epoch").await.unwrap_or_default();
-        let ancestors = epoch.get("ancestors").and_then(Value::as_array);
-        let descends = ancestors.is_some_and(|all| all.iter().any(|id| id.as_str() == Some(ours)));
+        let lineage = get::<Lineage>(target, "/v1/sys/storage/raft/bootstrap/epoch").await;
+        let descends = lineage.is_ok_and(|lineage| lineage.descends_from(ours));
         let succeeds = descends && has_leader_soon(target, own).await;
         let theirs = theirs.to_owned();
         return if succeeds { ClusterState::Recovered(theirs) } else { ClusterState::Foreign(theirs) };
@@ -264,20 +267,19 @@ async fn has_leader_soon(target: &JoinTarget, own: Option<&str>) -> bool {
 }
 
 /// Interprets the response of `sys/leader`. `own` is the API address of this node.
-fn interpret_leader(leader: &Value, own: Option<&str>) -> ClusterState {
-    let address = leader.get("leader_address").and_then(Value::as_str).unwrap_or_default();
-    if leader.get("is_self") == Some(&Value::Bool(true)) {
+fn interpret_leader(leader: &LeaderStatus, own: Option<&str>) -> ClusterState {
+    if leader.is_self {
         return ClusterState::Leads;
     }
     // A leader that has just stopped is still reported for a moment, and it may be this node.
-    match address {
+    match leader.leader_address.as_str() {
         "" => ClusterState::NoLeader,
         address if Some(address) == own => ClusterState::NoLeader,
         address => ClusterState::Follows(address.to_owned()),
     }
 }
 
-async fn get(target: &JoinTarget, path: &str) -> Result<Value, String> {
+async fn get<T: DeserializeOwned>(target: &JoinTarget, path: &str) -> Result<T, String> {
     let response = tokio::time::timeout(TIMEOUT, target.request("GET", path, None)).await;
     let response = response.map_err(|_| format!("no answer within {} s", TIMEOUT.as_secs()))?;
     let response = response.map_err(|error| error.to_string())?;
@@ -304,7 +306,7 @@ mod tests {
             (json!({"is_self": false, "leader_address": ""}), ClusterState::NoLeader, false),
             (json!({"errors": ["Vault is sealed"]}), ClusterState::NoLeader, false),
         ] {
-            let found = interpret_leader(&leader, own);
+            let found = interpret_leader(&serde_json::from_value(leader.clone()).unwrap(), own);
             assert_eq!((found.has_leader(), &found), (served, &expected), "{leader}");
         }
     }

@@ -5,9 +5,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use http::Method;
-use serde_json::Value;
 
-use crate::{Client, transport::Address};
+use crate::{Client, documents::HealthStatus, transport::Address};
 
 /// Time limit for the answer of a node.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(5);
@@ -61,18 +60,16 @@ impl Client {
             Ok(Err(error)) => return NodeState::Down(error.cause()),
             Err(_) => return NodeState::Down("no answer in time".to_owned()),
         };
-        let body: Value = serde_json::from_slice(&response.body).unwrap_or_default();
+        let body: HealthStatus = serde_json::from_slice(&response.body).unwrap_or_default();
         // A proxy can answer with the same status codes, but not with this field.
-        match (body["sealed"].is_boolean(), response.status.as_u16()) {
+        match (body.sealed.is_some(), response.status.as_u16()) {
             (true, 200) => NodeState::Leader,
             (true, 429) => NodeState::Standby,
             (true, 474) => NodeState::NoLeader,
             (true, 501) => NodeState::Uninitialized,
             (true, 503) => NodeState::Sealed,
             (true, 530) => NodeState::Down("removed from the cluster".to_owned()),
-            (_, status) => {
-                NodeState::Down(body["failure"].as_str().map_or(format!("status {status}"), str::to_owned))
-            }
+            (_, status) => NodeState::Down(body.failure.unwrap_or_else(|| format!("status {status}"))),
         }
     }
 }

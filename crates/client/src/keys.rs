@@ -2,11 +2,11 @@
 
 use std::{
     collections::BTreeMap,
+    fmt,
     time::{Duration, SystemTime},
 };
 
-use chrono::DateTime;
-use serde::{Deserialize, Deserializer, Serialize, de};
+use serde::{Deserialize, Serialize};
 
 use crate::{Client, Error, cluster::Request};
 
@@ -32,14 +32,15 @@ pub struct KeyOptions {
     pub hsm: Option<String>,
 }
 
-/// The description of a key. It contains no key material.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-#[non_exhaustive]
+/// The description of a key, `keys/NAME/metadata`. It contains no secret.
+///
+/// `keystead key describe` prints the fields in this order.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyMetadata {
-    /// The permanent id, a UUID.
-    pub id: String,
     /// The name.
     pub name: String,
+    /// The permanent id, a UUID.
+    pub id: String,
     /// Further names.
     pub aliases: Vec<String>,
     /// A text for people.
@@ -49,32 +50,49 @@ pub struct KeyMetadata {
     /// The type, such as `aes256-gcm96`.
     #[serde(rename = "type")]
     pub key_type: String,
+    /// The parameter set of an `ml-dsa` key.
+    pub parameter_set: Option<String>,
+    /// The only permitted use, such as `sign-verify`, if the key is restricted to one.
+    pub usage: Option<String>,
     /// Whether the key can be used.
     pub state: KeyState,
+    /// When the key will be destroyed, if its deletion is scheduled.
+    #[serde(default, with = "optional_time")]
+    pub deletion_time: Option<SystemTime>,
+    /// Where the key material comes from.
+    #[serde(default)]
+    pub origin: String,
     /// The HSM that holds the key, if there is one.
     pub hsm: Option<String>,
+    /// Whether each context has a key of its own.
+    #[serde(default)]
+    pub derived: bool,
+    /// Whether the key material may be exported.
+    #[serde(default)]
+    pub exportable: bool,
+    /// Whether the key may be destroyed at once, or after less than 7 days.
+    pub deletion_allowed: bool,
     /// The version that encrypts. The first one is 1.
     pub latest_version: u32,
     /// The oldest version that decrypts.
     pub min_decryption_version: u32,
-    /// Whether the key may be destroyed at once, or after less than 7 days.
-    pub deletion_allowed: bool,
     /// When the key was created.
-    #[serde(deserialize_with = "time")]
+    #[serde(with = "time")]
     pub creation_time: SystemTime,
     /// When the key was last changed or rotated.
-    #[serde(deserialize_with = "time")]
+    #[serde(with = "time")]
     pub update_time: SystemTime,
-    /// When the key will be destroyed, if its deletion is scheduled.
-    #[serde(default, deserialize_with = "optional_time")]
-    pub deletion_time: Option<SystemTime>,
     /// When the key will be rotated, if it rotates automatically.
-    #[serde(default, deserialize_with = "optional_time")]
+    #[serde(default, with = "optional_time")]
     pub next_rotation_time: Option<SystemTime>,
+    /// The address of the latest version of a wallet key.
+    pub ethereum_address: Option<String>,
+    /// The public key of the latest version of an asymmetric key.
+    pub public_key: Option<String>,
 }
 
 /// Whether a key can be used.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 #[non_exhaustive]
 pub enum KeyState {
@@ -87,6 +105,12 @@ pub enum KeyState {
     /// A state of a newer server.
     #[serde(other)]
     Unknown,
+}
+
+impl fmt::Display for KeyState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
+    }
 }
 
 /// The life cycle of keys. Except for a new key, `key` is a name, an alias or an id.
@@ -184,11 +208,54 @@ pub(crate) fn check_key_name(name: &str) -> Result<(), Error> {
     Ok(())
 }
 
-fn time<'de, D: Deserializer<'de>>(deserializer: D) -> Result<SystemTime, D::Error> {
-    optional_time(deserializer)?.ok_or_else(|| de::Error::custom("no time"))
+/// A time as an RFC 3339 text.
+mod time {
+    use std::time::SystemTime;
+
+    use chrono::{DateTime, Utc};
+    use serde::{Deserialize as _, Deserializer, Serializer, de};
+
+    use crate::documents::{rfc3339, unix_ms};
+
+    pub fn serialize<S: Serializer>(time: &SystemTime, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(&rfc3339(unix_ms(*time)))
+    }
+
+    pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<SystemTime, D::Error> {
+        // With a sign, a year may have more than four digits.
+        let time = format!("+{}", String::deserialize(deserializer)?).parse::<DateTime<Utc>>();
+        time.map(SystemTime::from).map_err(de::Error::custom)
+    }
 }
 
-fn optional_time<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<SystemTime>, D::Error> {
-    let Some(text) = Option::<String>::deserialize(deserializer)? else { return Ok(None) };
-    DateTime::parse_from_rfc3339(&text).map(|time| Some(time.into())).map_err(de::Error::custom)
+/// A time as an RFC 3339 text, or `null`.
+mod optional_time {
+    use super::{Deserialize, Serialize, SystemTime};
+
+    #[derive(Serialize, Deserialize)]
+    #[serde(transparent)]
+    struct Time(#[serde(with = "super::time")] SystemTime);
+
+    pub fn serialize<S: serde::Serializer>(time: &Option<SystemTime>, to: S) -> Result<S::Ok, S::Error> {
+        time.map(Time).serialize(to)
+    }
+
+    pub fn deserialize<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Option<SystemTime>, D::Error> {
+        Ok(Option::<Time>::deserialize(from)?.map(|time| time.0))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    #[test]
+    fn times_are_written_as_they_were_read() {
+        for text in
+            [json!("2026-03-01T14:05:00.123000000Z"), json!("12026-03-01T14:05:00.000000000Z"), Value::Null]
+        {
+            let time = super::optional_time::deserialize(&text).unwrap();
+            assert_eq!(super::optional_time::serialize(&time, serde_json::value::Serializer).unwrap(), text);
+        }
+    }
 }

@@ -27,6 +27,7 @@
 //! | name a user in the audit log | [`Client::with_context`] |
 //! | check the cluster | [`Client::health`] |
 //! | call another endpoint | [`Client::send`] |
+//! | read its response, such as a status | [`documents`] |
 //! | send plain HTTP, as the command line does | [`transport`] |
 //!
 //! # Failover and retries
@@ -53,6 +54,7 @@ mod client;
 mod cluster;
 mod config;
 mod context;
+pub mod documents;
 mod encryption;
 pub mod environment;
 mod error;

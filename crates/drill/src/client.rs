@@ -13,8 +13,10 @@ use http::{HeaderMap, Request, header};
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper_util::rt::TokioIo;
+use keystead_client::documents;
 use rustls::ClientConfig;
 use rustls_pki_types::ServerName;
+use serde::Deserialize;
 use serde_json::Value;
 use tokio::net::{TcpSocket, TcpStream};
 use tokio_rustls::TlsConnector;
@@ -81,6 +83,12 @@ impl Response {
         let body: String = self.text().chars().take(400).collect();
         Error::Status { request: self.request.clone(), status: self.status, body }
     }
+}
+
+/// Reads a document of the API. The error does not quote it, because it can contain keys.
+pub(crate) fn parse<'a, T: Deserialize<'a>>(document: &'a Value) -> Result<T> {
+    documents::parse(document)
+        .map_err(|_| Error::Broken(format!("a response is no {}", std::any::type_name::<T>())))
 }
 
 /// HTTP client of one node that never repeats an executed request. Clones share connections.

@@ -6,12 +6,15 @@ use std::{
     time::{Duration, Instant},
 };
 
+use keystead_client::documents::{InitKeys, LeaderStatus, RaftConfiguration};
 use rustix::process::Signal;
 use rustls::ClientConfig;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::{Cli, Error, INSPECTABLE_VARIABLE, Net, Node, NodeConfig, Pki, Result, ports, wait};
+use crate::{
+    Cli, Error, INSPECTABLE_VARIABLE, Net, Node, NodeConfig, Pki, Result, client::parse, ports, wait,
+};
 
 /// Maximum duration of an election in tests that do not measure it.
 pub const ELECTION_TIMEOUT: Duration = Duration::from_secs(15);
@@ -265,11 +268,9 @@ impl Cluster {
     pub async fn init(&mut self, at: usize) -> Result<()> {
         let body = json!({ "secret_shares": 5, "secret_threshold": 3 });
         let made = self.nodes[at].call("PUT", "sys/init", Some(&body)).await?.ok()?.json();
-        let shares = made["keys_base64"].as_array().into_iter().flatten();
-        let keys = Keys {
-            shares: shares.filter_map(Value::as_str).map(str::to_owned).collect(),
-            root_token: made["root_token"].as_str().unwrap_or_default().to_owned(),
-        };
+        let InitKeys { keys_base64, root_token, .. } = parse(&made)?;
+        let shares = keys_base64.into_iter().map(str::to_owned).collect();
+        let keys = Keys { shares, root_token: root_token.to_owned() };
         if keys.shares.len() != 5 || keys.root_token.is_empty() {
             return Err(Error::Broken("sys/init did not return 5 shares and a root token".into()));
         }
@@ -303,25 +304,17 @@ impl Cluster {
         let what = format!("{} to find a cluster", node.name());
         let status = wait::until(&what, JOIN_TIMEOUT, || async {
             node.check_running()?;
-            let status = node.seal_status().await?;
-            match status["initialized"] == true {
-                true => Ok(status),
-                false => Err(Error::Broken(status.to_string())),
-            }
+            node.expect_status(|status| status.initialized).await
         })
         .await?;
-        if status["sealed"] == false {
+        if !status.sealed {
             return Ok(());
         }
         if self.keys.is_some() {
             return node.unseal(self.shares()).await;
         }
         wait::until(&format!("{} to unseal itself", node.name()), JOIN_TIMEOUT, || async {
-            let status = node.seal_status().await?;
-            match status["sealed"] == false {
-                true => Ok(()),
-                false => Err(Error::Broken(status.to_string())),
-            }
+            node.expect_status(|status| !status.sealed).await.map(drop)
         })
         .await
     }
@@ -333,11 +326,7 @@ impl Cluster {
     pub async fn unseal_until_joined(&self, node: &Node) -> Result<()> {
         wait::until(&format!("{} to join", node.name()), JOIN_TIMEOUT * 4, || async {
             self.unseal(node).await?;
-            let status = node.seal_status().await?;
-            match status["sealed"] == false {
-                true => Ok(()),
-                false => Err(Error::Broken(status.to_string())),
-            }
+            node.expect_status(|status| !status.sealed).await.map(drop)
         })
         .await
     }
@@ -349,31 +338,30 @@ impl Cluster {
     pub async fn wait_for_voters(&self, count: usize, at_most: Duration) -> Result<Duration> {
         let start = Instant::now();
         wait::until(&format!("{count} voters"), at_most, || async {
-            let servers = self.servers().await?;
-            let voters = servers.iter().filter(|server| server["voter"] == true).count();
-            let leaders = servers.iter().filter(|server| server["leader"] == true).count();
-            if voters == count && leaders == 1 {
-                Ok(())
-            } else {
-                Err(Error::Broken(json!(servers).to_string()))
-            }
+            let data = self.raft_configuration().await?;
+            let servers = parse::<RaftConfiguration>(&data)?.config.servers;
+            let voters = servers.iter().filter(|server| server.voter).count();
+            let leaders = servers.iter().filter(|server| server.leader).count();
+            if voters == count && leaders == 1 { Ok(()) } else { Err(Error::Broken(data.to_string())) }
         })
         .await?;
         Ok(start.elapsed())
     }
 
-    /// Returns the members that `sys/storage/raft/configuration` of a running node lists.
+    /// Returns the members that `sys/storage/raft/configuration` of a running node lists, for tests.
     ///
     /// # Errors
     /// The error of the last node.
     pub async fn servers(&self) -> Result<Vec<Value>> {
+        Ok(self.raft_configuration().await?["config"]["servers"].as_array().cloned().unwrap_or_default())
+    }
+
+    async fn raft_configuration(&self) -> Result<Value> {
         let mut last = Error::Broken("no node runs".into());
         for node in self.nodes.iter().filter(|node| node.is_running()) {
             let client = node.client().with_timeout(Duration::from_secs(5));
             match client.call("GET", "sys/storage/raft/configuration", None).await.and_then(|r| r.ok()) {
-                Ok(response) => {
-                    return Ok(response.data()["config"]["servers"].as_array().cloned().unwrap_or_default());
-                }
+                Ok(response) => return Ok(response.data()),
                 Err(error) => last = error,
             }
         }
@@ -413,7 +401,11 @@ impl Cluster {
                 }
                 let client = node.client().with_timeout(Duration::from_secs(1));
                 match client.call("GET", "sys/leader", None).await {
-                    Ok(response) if response.json()["is_self"] == true => return Ok(*at),
+                    Ok(response)
+                        if parse(&response.json()).is_ok_and(|status: LeaderStatus| status.is_self) =>
+                    {
+                        return Ok(*at);
+                    }
                     Ok(response) => seen.push(format!("{}: {}", node.name(), response.text())),
                     Err(error) => seen.push(format!("{}: {error}", node.name())),
                 }

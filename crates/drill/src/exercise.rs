@@ -9,12 +9,14 @@ use std::{
     time::{Duration, Instant},
 };
 
+use keystead_client::documents::InitKeys;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use zeroize::Zeroizing;
 
 use crate::{
     Builder, Client, Cluster, Error, History, Load, Node, Result,
+    client::parse,
     load::WriteOutcome,
     measurement::{Measurement, RestoredSnapshot, Verdict, millis, precise_millis},
     small_disk::SmallDisk,
@@ -346,7 +348,8 @@ async fn unsealed_by_hsm(builder: Builder, module: &Path, tokens: &softhsm::Toke
     let cluster = builder.start().await?;
     let body = json!({ "recovery_shares": 1, "recovery_threshold": 1 });
     let made = cluster.at(0).call("PUT", "sys/init", Some(&body)).await?.ok()?.json();
-    cluster.nodes().iter().for_each(|node| node.set_token(made["root_token"].as_str().unwrap_or_default()));
+    let InitKeys { root_token, .. } = parse(&made)?;
+    cluster.nodes().iter().for_each(|node| node.set_token(root_token));
     cluster.wait_for_voters(3, WAIT_TIMEOUT).await?;
     cluster.mount_kv().await?;
     for at in 0..cluster.nodes().len() {

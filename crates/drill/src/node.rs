@@ -11,11 +11,12 @@ use std::{
     time::Duration,
 };
 
+use keystead_client::documents::SealStatus;
 use rustix::process::Signal;
 use rustls::ClientConfig;
 use serde_json::{Value, json};
 
-use crate::{Client, Error, NodeConfig, Process, Response, Result, wait};
+use crate::{Client, Error, NodeConfig, Process, Response, Result, client::parse, wait};
 
 /// Maximum time for a node to unseal.
 /// A joining node copies the complete state first.
@@ -276,12 +277,18 @@ impl Node {
         std::fs::remove_dir_all(self.data_dir()).map_err(Error::io("wiping a node"))
     }
 
-    /// Returns the response of `sys/seal-status`.
+    /// Returns the response of `sys/seal-status` as JSON, for tests of its format.
     ///
     /// # Errors
     /// As [`Client::call`], or [`Error::Status`].
     pub async fn seal_status(&self) -> Result<Value> {
         Ok(self.client().call("GET", "sys/seal-status", None).await?.ok()?.json())
+    }
+
+    /// Returns the seal status if it satisfies a condition. Otherwise the error shows it.
+    pub(crate) async fn expect_status(&self, condition: fn(&SealStatus) -> bool) -> Result<SealStatus> {
+        let sent = self.seal_status().await?;
+        Some(parse(&sent)?).filter(condition).ok_or_else(|| Error::Broken(sent.to_string()))
     }
 
     /// Enters unseal keys and waits until the node is unsealed.
@@ -293,7 +300,7 @@ impl Node {
         let client = self.client();
         for share in shares {
             let status = client.call("PUT", "sys/unseal", Some(&json!({ "key": share }))).await?.ok()?;
-            if status.json()["sealed"] == false {
+            if !parse::<SealStatus>(&status.json())?.sealed {
                 return Ok(());
             }
         }
@@ -302,8 +309,7 @@ impl Node {
             if let Err(ended @ Error::Ended { .. }) = self.check_running() {
                 return Ok(Err(ended));
             }
-            let status = self.seal_status().await.map_err(|error| error.to_string())?;
-            if status["sealed"] == false { Ok(Ok(())) } else { Err(status.to_string()) }
+            self.expect_status(|status| !status.sealed).await.map(|_| Ok(()))
         })
         .await?
     }

@@ -4,6 +4,10 @@ use std::{sync::Arc, time::Duration};
 
 use askama::Template;
 use axum::body::Body;
+use keystead_client::documents::{
+    AutopilotStatus, ClusterKeyStatus, ClusterNode, ClusterNodes, HealthStatus, LeaderStatus, NodeProblem,
+    SafeToStop, SealBackends, SealState, SealStatus,
+};
 use keystead_raft::wall_ms;
 use serde_json::{Value, json};
 
@@ -27,99 +31,106 @@ const NODES_WAIT: Duration = Duration::from_secs(5);
 /// Maximum time that the page waits for each of its other parts.
 const PART_WAIT: Duration = Duration::from_secs(2);
 
-/// The problems in `sys/ha/nodes`, with their remedies.
-const PROBLEMS: [(&str, &str); 9] = [
-    ("disk_full", "has a full disk and stores no writes. Free some space; the node then catches up."),
-    ("disk_low", "has little free disk space. Free some space, or enlarge the disk."),
-    ("disk_slow", "has a disk that answers slowly. Check the disk and what else uses it."),
-    ("certificate_bad", "has a TLS certificate that has expired or cannot be loaded. Replace the files."),
-    ("seals_down", "reaches none of its seals, so a restart would leave it sealed. Check the HSM or KMS."),
-    ("configuration_bad", "would not start with its present configuration. Its log has the reason."),
-    ("lagging", "lacks log entries of the leader. If it does not catch up, check its disk and the network."),
-    ("log_went_back", "has returned to an older disk image. It votes again when it has caught up."),
-    ("cannot_serve", "cannot serve requests. Its own console and its log name the cause."),
-];
+/// Describes a problem of a node, with its remedy.
+fn describe(problem: NodeProblem) -> Option<&'static str> {
+    use NodeProblem::*;
+    Some(match problem {
+        DiskFull => "has a full disk and stores no writes. Free some space; the node then catches up.",
+        DiskLow => "has little free disk space. Free some space, or enlarge the disk.",
+        DiskSlow => "has a disk that answers slowly. Check the disk and what else uses it.",
+        CertificateBad => "has a TLS certificate that has expired or cannot be loaded. Replace the files.",
+        SealsDown => "reaches none of its seals, so a restart would leave it sealed. Check the HSM or KMS.",
+        ConfigurationBad => "would not start with its present configuration. Its log has the reason.",
+        Lagging => {
+            "lacks log entries of the leader. If it does not catch up, check its disk and the network."
+        }
+        LogWentBack => "has returned to an older disk image. It votes again when it has caught up.",
+        CannotServe => "cannot serve requests. Its own console and its log name the cause.",
+        Unknown => return None,
+    })
+}
 
 #[derive(Template)]
 #[template(path = "cluster.html")]
 struct ClusterPage<'a> {
     request: &'a PageRequest,
-    /// The answer of `sys/ha/nodes`. It is `null` without a leader, because no token can be checked then.
-    cluster: &'a Value,
-    status: &'a Value,
+    /// The answer of `sys/ha/nodes`. It is empty without a leader, because no token can be checked then.
+    cluster: ClusterNodes,
+    status: SealStatus,
     /// Autopilot's state, if a leader has answered and the user may read it.
-    autopilot: &'a Value,
+    autopilot: AutopilotStatus,
     /// `None` when the script only updates the nodes.
     details: Option<Details>,
 }
 
 /// The parts of the page that are not updated live.
 struct Details {
-    seals: SecretJson,
+    seals: SealBackends,
     metrics: SecretJson,
-    cluster_keys: SecretJson,
+    cluster_keys: ClusterKeyStatus,
     capabilities: Option<Capabilities>,
     /// The answer of `sys/ha/safe-to-stop`, if the user has asked.
-    stop_safety: Option<SecretJson>,
+    stop_safety: Option<SafeToStop>,
 }
 
 impl ClusterPage<'_> {
-    fn leader(&self) -> Option<&Value> {
-        leader_of(self.cluster)
+    fn leader(&self) -> Option<&ClusterNode> {
+        leader_of(&self.cluster)
     }
 
-    fn others(&self) -> impl Iterator<Item = &Value> {
-        self.cluster.items("nodes").iter().filter(|node| !node.flag("leader"))
+    fn others(&self) -> impl Iterator<Item = &ClusterNode> {
+        self.cluster.nodes.iter().filter(|node| !node.leader)
     }
 
     /// Returns the style class and the text of the cluster's state.
     fn summary(&self) -> (&'static str, String) {
-        match self.cluster.number("failure_tolerance") {
+        match self.cluster.failure_tolerance {
             _ if self.leader().is_none() => ("bad", "No leader: this node serves no requests.".to_owned()),
             0 => ("warn", "Serving, but it tolerates no failure of a node.".to_owned()),
             nodes => {
                 let class = if self.warnings().is_empty() { "good" } else { "warn" };
-                (class, format!("Serving. It tolerates the failure of {}.", format::count(nodes, "node")))
+                (
+                    class,
+                    format!("Serving. It tolerates the failure of {}.", format::count(nodes as u64, "node")),
+                )
             }
         }
     }
 
     /// Returns how far the log of a standby is behind that of the leader.
-    fn lag(&self, node: &Value) -> Option<String> {
-        let last_index = |name: &str| self.autopilot["servers"][name]["last_index"].as_u64();
-        let lag =
-            last_index(self.autopilot.text("leader"))?.saturating_sub(last_index(node.text("node_id"))?);
+    fn lag(&self, node: &ClusterNode) -> Option<String> {
+        let last_index = |name: &str| self.autopilot.servers.get(name).map(|server| server.last_index);
+        let lag = last_index(&self.autopilot.leader)?.saturating_sub(last_index(&node.node_id)?);
         Some(if lag == 1 { "1 entry".to_owned() } else { format!("{lag} entries") })
     }
 
     fn warnings(&self) -> Vec<String> {
         let mut warnings = Vec::new();
-        for node in self.cluster.items("nodes") {
-            let (name, problems) = (node.text("node_id"), node.texts("problems"));
-            match node.text("state") {
-                "unreachable" => warnings.push(format!(
+        for node in &self.cluster.nodes {
+            let name = &node.node_id;
+            match node.state {
+                SealState::Unreachable => warnings.push(format!(
                     "{name} does not answer. Start it, or check its log and the network. If it is lost, replace it."
                 )),
-                "sealed" => {
+                SealState::Sealed => {
                     warnings.push(format!("{name} is sealed. It votes, but serves no requests. Unseal it."))
                 }
                 _ => {}
             }
-            let known = PROBLEMS.iter().filter(|(code, _)| problems.contains(code));
-            warnings.extend(known.map(|(_, text)| format!("{name} {text}")));
+            let known = node.problems.iter().copied().filter_map(describe);
+            warnings.extend(known.map(|text| format!("{name} {text}")));
         }
-        let remedy = match self.status.flag("recovery_seal") {
+        let remedy = match self.status.recovery_seal {
             true => "If it stays so, read its log.",
             false => "Key holders must enter their keys on its own page.",
         };
-        let waiting = self.cluster.texts("waiting").into_iter();
+        let waiting = self.cluster.waiting.iter();
         warnings.extend(waiting.map(|address| format!("The new node {address} waits to join. {remedy}")));
         // The warnings above already name each node that does not answer.
-        let silent = self.cluster.items("nodes").iter().filter(|node| node.text("state") == "unreachable");
-        let repeated: Vec<_> =
-            silent.map(|node| format!("{} has not answered", node.text("node_id"))).collect();
-        let is_new = |warning: &&str| !repeated.iter().any(|start| warning.starts_with(start));
-        warnings.extend(self.status.texts("warnings").into_iter().filter(is_new).map(str::to_owned));
+        let silent = self.cluster.nodes.iter().filter(|node| node.state == SealState::Unreachable);
+        let repeated: Vec<_> = silent.map(|node| format!("{} has not answered", node.node_id)).collect();
+        let is_new = |warning: &&String| !repeated.iter().any(|start| warning.starts_with(start));
+        warnings.extend(self.status.warnings.iter().filter(is_new).cloned());
         warnings
     }
 }
@@ -164,8 +175,8 @@ impl Details {
     }
 }
 
-fn leader_of(cluster: &Value) -> Option<&Value> {
-    cluster.items("nodes").iter().find(|node| node.flag("leader"))
+fn leader_of(cluster: &ClusterNodes) -> Option<&ClusterNode> {
+    cluster.nodes.iter().find(|node| node.leader)
 }
 
 /// Waits for an optional part of the page. `None` if the request fails, or if no leader answers.
@@ -178,20 +189,20 @@ async fn if_available<T>(has_leader: bool, request: impl Future<Output = Result<
 
 /// Whether this node has had no leader for longer than an election takes. It does not wait for one.
 pub(super) async fn is_leaderless(request: &PageRequest) -> Result<bool, ApiError> {
-    let health = request.call_public(Read, "sys/health", json!({})).await?;
-    Ok(health["ha_connection_healthy"] == false
-        && request.call_public(Read, "sys/leader", json!({})).await?.text("leader_address").is_empty())
+    let read = |path| request.call_public(Read, path, json!({}));
+    Ok(read("sys/health").await?.parse::<HealthStatus>()?.ha_connection_healthy == Some(false)
+        && read("sys/leader").await?.parse::<LeaderStatus>()?.leader_address.is_empty())
 }
 
 /// Returns the answer of `sys/ha/nodes`. It is empty if this node finds no leader.
-async fn read_nodes(request: &PageRequest) -> Result<SecretJson, ApiError> {
+async fn read_nodes(request: &PageRequest) -> Result<ClusterNodes, ApiError> {
     request.token()?;
     if is_leaderless(request).await? {
-        return Ok(SecretJson::default());
+        return Ok(ClusterNodes::default());
     }
     match tokio::time::timeout(NODES_WAIT, request.read(NODES_PATH)).await {
-        Err(_) | Ok(Err(ApiError::NoLeaderBecause(_))) => Ok(SecretJson::default()),
-        Ok(answer) => answer,
+        Err(_) | Ok(Err(ApiError::NoLeaderBecause(_))) => Ok(ClusterNodes::default()),
+        Ok(answer) => answer?.parse(),
     }
 }
 
@@ -201,39 +212,39 @@ pub(super) async fn show(request: Arc<PageRequest>) -> PageResult {
 }
 
 async fn show_with(request: &PageRequest, mut error: Option<ApiError>) -> PageResult {
-    let (cluster, status) = (read_nodes(request).await?, request.read("sys/seal-status").await?);
+    let (cluster, status) = (read_nodes(request).await?, request.read("sys/seal-status").await?.parse()?);
     let has_leader = leader_of(&cluster).is_some();
     let read = async |path| if_available(has_leader, request.read(path)).await.unwrap_or_default();
-    let autopilot = read("sys/storage/raft/autopilot/state").await;
+    let autopilot = read("sys/storage/raft/autopilot/state").await.parse()?;
     let mut details = None;
     if request.query("view") != "live" {
         let mut stop_safety = None;
         if !request.query("stop").is_empty() {
             match request.call(Read, SAFE_TO_STOP_PATH, json!({ "node": request.query("stop") })).await {
-                Ok(safety) => stop_safety = Some(safety),
+                Ok(safety) => stop_safety = Some(safety.parse()?),
                 Err(failure) => error = Some(failure),
             }
         }
         let paths = [SNAPSHOT_PATH, STEP_DOWN_PATH];
         details = Some(Details {
-            seals: request.read("sys/seal-backend-status").await?,
+            seals: request.read("sys/seal-backend-status").await?.parse()?,
             metrics: read("sys/metrics").await,
-            cluster_keys: read("sys/storage/raft/keys").await,
+            cluster_keys: read("sys/storage/raft/keys").await.parse()?,
             capabilities: if_available(has_leader, request.capabilities(&paths)).await,
             stop_safety,
         });
     }
-    let page = ClusterPage { request, cluster: &cluster, status: &status, autopilot: &autopilot, details };
+    let page = ClusterPage { request, cluster, status, autopilot, details };
     request.show_with(error, "Cluster", &page)
 }
 
 /// Makes the leader step down. The user names it, so a repeated form does not hit the next leader.
 pub(super) async fn step_down(request: Arc<PageRequest>) -> PageResult {
     let stepped_down = async {
-        let cluster = request.read(NODES_PATH).await?;
+        let cluster = request.read(NODES_PATH).await?.parse()?;
         let leader = leader_of(&cluster).ok_or_else(|| ApiError::invalid("The cluster has no leader."))?;
-        request.check_confirmation(leader.text("node_id"))?;
-        if cluster.items("nodes").len() == 1 {
+        request.check_confirmation(&leader.node_id)?;
+        if cluster.nodes.len() == 1 {
             return Err(ApiError::invalid("The cluster has no other node that could lead."));
         }
         request.write(STEP_DOWN_PATH, json!({})).await

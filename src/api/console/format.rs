@@ -76,14 +76,14 @@ pub(super) trait JsonFields {
         self.entries(name).into_iter().map(label).collect()
     }
 
-    /// Returns an RFC 3339 time as [`time`] does, or an empty text.
+    /// Returns an RFC 3339 time as [`time_of`] does.
     fn time(&self, name: &str) -> String {
-        parse_rfc3339(self.text(name)).map(time).unwrap_or_default()
+        time_of(self.text(name))
     }
 
-    /// Returns an RFC 3339 time as [`relative_time`] does, or an empty text.
+    /// Returns an RFC 3339 time as [`relative_time_of`] does.
     fn relative_time(&self, name: &str) -> String {
-        parse_rfc3339(self.text(name)).map(|ms| relative_time(ms, wall_ms())).unwrap_or_default()
+        relative_time_of(self.text(name))
     }
 }
 
@@ -147,6 +147,16 @@ pub(super) fn relative_time(ms: u64, now_ms: u64) -> String {
         _ => count((minutes + 720) / 1_440, "day"),
     };
     if ms <= now_ms { format!("{length} ago") } else { format!("in {length}") }
+}
+
+/// Formats an RFC 3339 time as [`time`] does. Another text gives an empty one.
+pub(super) fn time_of(text: &str) -> String {
+    parse_rfc3339(text).map(time).unwrap_or_default()
+}
+
+/// Formats an RFC 3339 time as [`relative_time`] does. Another text gives an empty one.
+pub(super) fn relative_time_of(text: &str) -> String {
+    parse_rfc3339(text).map(|ms| relative_time(ms, wall_ms())).unwrap_or_default()
 }
 
 /// Formats a number with a noun, such as `1 key` or `2 keys`.

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use askama::Template;
+use keystead_client::documents::{InitKeys, SealStatus};
 use keystead_raft::wall_ms;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::{
-    format::{self, JsonFields as _},
-    origin,
+    format, origin,
     page::{PageResult, redirect},
     page_request::{PageRequest, SecretJson},
 };
@@ -22,18 +22,18 @@ use crate::{
 #[template(path = "init.html")]
 struct InitForm<'a> {
     request: &'a PageRequest,
-    status: &'a Value,
+    status: &'a SealStatus,
 }
 
 impl InitForm<'_> {
     /// Whether the node has found a cluster, and waits until a member can add it.
     fn waits_for_a_cluster(&self) -> bool {
-        self.status.texts("warnings").iter().any(|warning| warning.contains(CANNOT_JOIN_YET))
+        self.status.warnings.iter().any(|warning| warning.contains(CANNOT_JOIN_YET))
     }
 
     /// Whether the node may belong to a cluster that it cannot reach at the moment.
     fn may_have_a_cluster(&self) -> bool {
-        self.status.texts("warnings").iter().any(|warning| warning.contains(REACHES_NO_MEMBER))
+        self.status.warnings.iter().any(|warning| warning.contains(REACHES_NO_MEMBER))
     }
 }
 
@@ -56,7 +56,7 @@ struct KeySheets<'a> {
 /// Shows the form.
 pub(super) async fn show(request: Arc<PageRequest>) -> PageResult {
     let status = request.seal_status().await?;
-    match status.flag("initialized") {
+    match status.initialized {
         true => redirect("/ui/"),
         false => request.show("Initialize", &InitForm { request: &request, status: &status }),
     }
@@ -65,14 +65,14 @@ pub(super) async fn show(request: Arc<PageRequest>) -> PageResult {
 /// Initializes the vault, and shows a sheet for each key.
 pub(super) async fn submit(request: Arc<PageRequest>) -> PageResult {
     let status = request.seal_status().await?;
-    if status.flag("initialized") {
+    if status.initialized {
         return Err(ApiError::invalid("This vault is already initialized. Its keys cannot be shown again."));
     }
     let form = InitForm { request: &request, status: &status };
     match initialize(&form).await {
         Ok(keys) => {
             let sheets = KeySheets {
-                sheets: sheets(&request, &keys),
+                sheets: sheets(&request, keys.parse()?),
                 address: origin::of(&request.head).unwrap_or_default(),
                 created: format::time(wall_ms()),
             };
@@ -92,7 +92,7 @@ async fn initialize(form: &InitForm<'_>) -> Result<SecretJson, ApiError> {
         parsed.map_err(|_| ApiError::invalid("The numbers of keys must be whole numbers up to 255."))
     };
     let keys = |name: &str| pgp_keys(request.text_area(name).expose());
-    let mut fields = match form.status.flag("recovery_seal") {
+    let mut fields = match form.status.recovery_seal {
         true => json!({
             "recovery_shares": number("shares")?,
             "recovery_threshold": number("threshold")?,
@@ -125,20 +125,25 @@ fn pgp_keys(text: &str) -> Result<Vec<String>, ApiError> {
     keys.map_err(|error| ApiError::invalid(format!("A PGP key is damaged. Export it again. ({error})")))
 }
 
-fn sheets<'a>(request: &PageRequest, keys: &'a Value) -> Vec<Sheet<'a>> {
+fn sheets<'a>(request: &PageRequest, keys: InitKeys<'a>) -> Vec<Sheet<'a>> {
     let has_keys = |field: &str| !request.field(field).trim().is_empty();
     let mut sheets = Vec::new();
-    for (list, name, prefix, purpose) in [
-        ("keys_base64", "Unseal key", "", "unseal the vault after a restart"),
-        ("recovery_keys_base64", "Recovery key", "", "create a root token or replace these keys"),
+    for (values, name, prefix, purpose) in [
+        (keys.keys_base64, "Unseal key", "", "unseal the vault after a restart"),
         (
-            "break_glass_keys_base64",
+            keys.recovery_keys_base64.unwrap_or_default(),
+            "Recovery key",
+            "",
+            "create a root token or replace these keys",
+        ),
+        (
+            keys.break_glass_keys_base64,
             "Break-glass key",
             "break_glass_",
             "unseal the vault if its seals are lost",
         ),
     ] {
-        let (values, threshold) = (keys.texts(list), request.field(&format!("{prefix}threshold")));
+        let threshold = request.field(&format!("{prefix}threshold"));
         sheets.extend(values.iter().zip(1..).map(|(value, number)| Sheet {
             title: format!("{name} {number} of {}", values.len()),
             purpose: format!(
@@ -152,7 +157,7 @@ fn sheets<'a>(request: &PageRequest, keys: &'a Value) -> Vec<Sheet<'a>> {
     sheets.push(Sheet {
         title: "Root token".to_owned(),
         purpose: "It may do everything. Use it to set up other logins, and then revoke it.".to_owned(),
-        value: keys.text("root_token"),
+        value: keys.root_token,
         is_encrypted: has_keys("root_token_pgp_key"),
     });
     sheets

@@ -1,10 +1,16 @@
 //! The pages about transit keys: their list, their life cycle, and a form to try them.
 
-use std::sync::Arc;
+use std::{cmp::Reverse, sync::Arc, time::SystemTime};
 
 use askama::Template;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use keystead_client::{
+    KeyMetadata,
+    KeyState::{self, Disabled, Enabled, PendingDeletion},
+    documents::{self, KeyVersion, TransitKey, unix_ms},
+};
 use keystead_keys::KeyType;
+use keystead_raft::wall_ms;
 use serde_json::{Map, Value, json};
 
 use super::{
@@ -22,20 +28,22 @@ const PREFIX: &str = "/ui/keys/";
 /// The choices of `auto_rotate_period`.
 const ROTATION_PERIODS: [(&str, &str); 4] =
     [("0", "Never"), ("720h", "Every 30 days"), ("2160h", "Every 90 days"), ("8760h", "Every year")];
+/// Whether a key supports an operation.
+type Supports = fn(&TransitKey) -> bool;
 /// The operations that a user can try: their endpoints and names, and the property that the key needs.
-const OPERATIONS: [(&str, &str, &str); 4] = [
-    ("encrypt", "Encrypt", "supports_encryption"),
-    ("decrypt", "Decrypt", "supports_decryption"),
-    ("sign", "Sign", "supports_signing"),
-    ("verify", "Verify", "supports_signing"),
+const OPERATIONS: [(&str, &str, Supports); 4] = [
+    ("encrypt", "Encrypt", |key| key.supports_encryption),
+    ("decrypt", "Decrypt", |key| key.supports_decryption),
+    ("sign", "Sign", |key| key.supports_signing),
+    ("verify", "Verify", |key| key.supports_signing),
 ];
 /// The endpoints below a key that change it, with the capability and the states that they need.
-const CHANGES: [(&str, &str, &[&str]); 5] = [
-    ("rotate", "update", &["enabled"]),
-    ("enable", "update", &["disabled"]),
-    ("disable", "update", &["enabled"]),
-    ("scheduled", "delete", &["enabled", "disabled"]),
-    ("cancel-deletion", "update", &["pending-deletion"]),
+const CHANGES: [(&str, &str, &[KeyState]); 5] = [
+    ("rotate", "update", &[Enabled]),
+    ("enable", "update", &[Disabled]),
+    ("disable", "update", &[Enabled]),
+    ("scheduled", "delete", &[Enabled, Disabled]),
+    ("cancel-deletion", "update", &[PendingDeletion]),
 ];
 
 fn url(mount: &str, name: &str) -> String {
@@ -80,9 +88,9 @@ struct KeyPage<'a> {
     request: &'a PageRequest,
     mount: &'a str,
     name: &'a str,
-    /// The answers of `keys/NAME` and `keys/NAME/metadata`. `null` if the user may not read them.
-    key: &'a Value,
-    metadata: &'a Value,
+    /// The answers of `keys/NAME` and `keys/NAME/metadata`. `None` if the user may not read them.
+    key: Option<&'a TransitKey>,
+    metadata: Option<&'a KeyMetadata>,
     capabilities: Capabilities,
     outcome: Option<OperationResult>,
 }
@@ -97,17 +105,33 @@ enum OperationResult {
 
 impl KeyPage<'_> {
     /// Whether the key is in one of these states. True if the user may not read its state.
-    fn is_in(&self, states: &[&str]) -> bool {
-        self.metadata.is_null() || states.contains(&self.metadata.text("state"))
+    fn is_in(&self, states: &[KeyState]) -> bool {
+        self.metadata.is_none_or(|metadata| states.contains(&metadata.state))
     }
 
     fn is_enabled(&self) -> bool {
-        self.is_in(&["enabled"])
+        self.is_in(&[Enabled])
     }
 
     /// Whether a rotation may change a public key that others rely on.
     fn may_sign(&self) -> bool {
-        self.key.is_null() || self.key.flag("supports_signing")
+        self.key.is_none_or(|key| key.supports_signing)
+    }
+
+    fn may_be_derived(&self) -> bool {
+        self.key.is_none_or(|key| key.derived)
+    }
+
+    fn latest_version(&self) -> u32 {
+        self.key.map_or(0, |key| key.latest_version)
+    }
+
+    fn is_wallet(&self) -> bool {
+        self.metadata.is_some_and(|metadata| metadata.ethereum_address.is_some())
+    }
+
+    fn public_key(&self) -> Option<&str> {
+        self.metadata?.public_key.as_deref().filter(|text| !text.is_empty())
     }
 
     /// Whether the state of the key and the rights of the user allow one of the [`CHANGES`].
@@ -121,8 +145,8 @@ impl KeyPage<'_> {
 
     /// Returns the operations that the key supports and the user may try, with their names.
     fn operations(&self) -> Vec<(&'static str, &'static str)> {
-        let allowed = OPERATIONS.into_iter().filter(|(operation, _, property)| {
-            (self.key.is_null() || self.key.flag(property))
+        let allowed = OPERATIONS.into_iter().filter(|(operation, _, supports)| {
+            self.key.is_none_or(supports)
                 && self
                     .capabilities
                     .is_granted_or_unknown("update", &format!("{}{operation}/{}", self.mount, self.name))
@@ -139,19 +163,35 @@ impl KeyPage<'_> {
             _ => self.request.field("signature"),
         }
     }
+}
 
-    /// Returns the newest versions, with their dates.
-    fn versions(&self) -> Vec<(u64, String)> {
-        // The version of a symmetric key is only a time in seconds.
-        let date = |version: &Value| {
-            version.as_u64().map_or_else(|| version.time("creation_time"), |s| format::time(s * 1_000))
-        };
-        self.key
-            .newest_versions("keys")
-            .into_iter()
-            .map(|(number, version)| (number, date(version)))
-            .collect()
-    }
+/// Returns the newest versions, with their dates.
+fn versions(key: &TransitKey) -> Vec<(u32, String)> {
+    let date = |version: &KeyVersion| match version {
+        KeyVersion::Symmetric(created_s) => format::time(created_s * 1_000),
+        KeyVersion::Asymmetric { creation_time, .. } => format::time_of(creation_time),
+    };
+    let mut all: Vec<_> =
+        key.keys.iter().flatten().filter_map(|(n, version)| Some((n.parse().ok()?, version))).collect();
+    all.sort_by_key(|(number, _)| Reverse(*number));
+    all.into_iter().take(format::MAX_VERSIONS).map(|(number, version)| (number, date(version))).collect()
+}
+
+/// Returns the metadata of a listed key. `None` if the user may not read it.
+fn metadata_in(listing: &Listing, name: &str) -> Option<KeyMetadata> {
+    documents::parse(listing.details(name)?).ok()
+}
+
+fn tags(key: &KeyMetadata) -> Vec<String> {
+    key.tags.iter().map(|(name, value)| format!("{name}={value}")).collect()
+}
+
+fn date(time: &SystemTime) -> String {
+    format::time(unix_ms(*time))
+}
+
+fn from_now(time: &SystemTime) -> String {
+    format::relative_time(unix_ms(*time), wall_ms())
 }
 
 /// Shows the transit mounts, or the keys of the only one. With the parameter `name`, it opens that key.
@@ -200,14 +240,15 @@ async fn show_key(
     name: &str,
     result: Result<Option<OperationResult>, ApiError>,
 ) -> PageResult {
-    let key = unless_denied(request.read(&format!("{mount}keys/{name}")).await)?.unwrap_or_default();
+    let key: Option<TransitKey> =
+        unless_denied(request.read(&format!("{mount}keys/{name}")).await.and_then(|key| key.parse()))?;
     // The URL can have an alias or the id. Policies and confirmations use the name.
-    if let Some(real_name) = key["name"].as_str().filter(|real_name| *real_name != name && !request.is_post())
-    {
-        return redirect(&url(mount, real_name));
+    if let Some(key) = key.as_ref().filter(|key| key.name != name && !request.is_post()) {
+        return redirect(&url(mount, &key.name));
     }
-    let metadata =
-        unless_denied(request.read(&format!("{mount}keys/{name}/metadata")).await)?.unwrap_or_default();
+    let metadata = unless_denied(
+        request.read(&format!("{mount}keys/{name}/metadata")).await.and_then(|metadata| metadata.parse()),
+    )?;
     let changes = CHANGES.iter().map(|(change, ..)| format!("{mount}keys/{name}/{change}"));
     let paths: Vec<_> = changes
         .chain(OPERATIONS.iter().map(|(operation, ..)| format!("{mount}{operation}/{name}")))
@@ -217,7 +258,15 @@ async fn show_key(
     request.show_with(
         error,
         name,
-        &KeyPage { request, mount, name, key: &key, metadata: &metadata, capabilities, outcome },
+        &KeyPage {
+            request,
+            mount,
+            name,
+            key: key.as_ref(),
+            metadata: metadata.as_ref(),
+            capabilities,
+            outcome,
+        },
     )
 }
 
@@ -281,11 +330,12 @@ async fn run_action(
     match action {
         "rotate" => {
             // Otherwise a form that is sent twice would rotate the key twice.
-            let key = unless_denied(request.read(key_path).await)?;
-            if key.as_ref().is_none_or(|key| key.flag("supports_signing")) {
+            let key: Option<TransitKey> =
+                unless_denied(request.read(key_path).await.and_then(|key| key.parse()))?;
+            if key.as_ref().is_none_or(|key| key.supports_signing) {
                 request.check_confirmation(name)?;
             }
-            let latest = key.map(|key| key.number("latest_version").to_string());
+            let latest = key.map(|key| key.latest_version.to_string());
             if latest.is_some_and(|latest| latest != request.field_or("version", &latest)) {
                 return Err(ApiError::invalid("Nothing was done, because the key was rotated a moment ago."));
             }

@@ -4,7 +4,9 @@ use std::{ops::Deref, sync::Arc};
 
 use axum::{extract::FromRequestParts, response::Response};
 use http::{Method, StatusCode, header, request::Parts};
+use keystead_client::documents::{self, SealStatus};
 use percent_encoding::percent_decode_str;
+use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
 use super::{
@@ -64,6 +66,12 @@ impl From<Value> for SecretJson {
 }
 
 impl SecretJson {
+    /// Reads a document of the API. The error does not quote it.
+    pub fn parse<'a, T: Deserialize<'a>>(&'a self) -> Result<T, ApiError> {
+        documents::parse(self)
+            .map_err(|_| ApiError::internal("reading an answer", &std::any::type_name::<T>()))
+    }
+
     /// Returns the `data` of an API response, or the whole document if it has none.
     fn of(response: logical::Response) -> Result<Self, ApiError> {
         let Some(text) = vault::document(response).map(SecretString::new) else { return Ok(Self::default()) };
@@ -271,8 +279,8 @@ impl PageRequest {
     }
 
     /// Returns `sys/seal-status` as a client without a token sees it.
-    pub async fn seal_status(&self) -> Result<SecretJson, ApiError> {
-        self.call_public(Operation::Read, "sys/seal-status", json!({})).await
+    pub async fn seal_status(&self) -> Result<SealStatus, ApiError> {
+        self.call_public(Operation::Read, "sys/seal-status", json!({})).await?.parse()
     }
 
     /// Lists one page of a folder. It begins after the name in the URL's parameter `after`.

@@ -6,12 +6,17 @@ use std::sync::Arc;
 
 use askama::Template;
 use axum::response::Response;
+use keystead_client::documents::{
+    ClusterUnseal, KeyHolderTicket, NodeAddress, NodeSealState, SealState, SealStatus, ShareFacts,
+    UnsealCandidate, UnsealStatus,
+};
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::{
-    format::{self, JsonFields as _},
+    format,
     page::{PageResult, redirect, refresh},
-    page_request::{PageRequest, SecretJson},
+    page_request::PageRequest,
     session::KEY_HOLDER,
 };
 use crate::{
@@ -29,54 +34,45 @@ const REFRESH_S: u32 = 3;
 #[template(path = "unseal.html")]
 struct UnsealPage<'a> {
     request: &'a PageRequest,
-    status: &'a Value,
+    status: &'a SealStatus,
     /// The address of this node, once it is a member.
-    node: &'a Value,
+    node: NodeAddress,
     /// The members of the cluster. Only a key holder sees them.
-    nodes: &'a [Value],
+    nodes: Vec<NodeSealState>,
     /// The addresses of new nodes that wait to join. Only a key holder sees them.
-    waiting: Vec<&'a str>,
+    waiting: Vec<String>,
 }
 
 impl UnsealPage<'_> {
-    fn is_sealed(&self) -> bool {
-        self.status.flag("sealed")
-    }
-
-    /// Whether the keys unseal nodes. With auto-unseal, they usually cannot.
-    fn takes_keys(&self) -> bool {
-        !self.status.flag("recovery_seal") || self.status.flag("break_glass") || self.status.flag("migration")
-    }
-
     /// Returns for each needed key whether it was entered.
     fn steps(&self) -> impl Iterator<Item = bool> {
-        (0..self.status.number("t")).map(|step| step < self.status.number("progress"))
+        (0..self.status.threshold).map(|step| step < self.status.progress)
     }
 
     fn missing(&self) -> String {
-        format::count(self.status.number("t").saturating_sub(self.status.number("progress")), "more key")
+        format::count(self.status.threshold.saturating_sub(self.status.progress), "more key")
     }
 
     /// The name or IP address of this node's machine.
     fn host(&self) -> &str {
-        let address = self.node.text("cluster_addr");
+        let address = self.node.cluster_addr.as_deref().unwrap_or_default();
         address.rsplit_once(':').map_or(address, |(host, _port)| host)
     }
 
     fn has_sealed_nodes(&self) -> bool {
-        self.nodes.iter().any(|node| node.text("state") == "sealed")
+        self.nodes.iter().any(|node| node.state == SealState::Sealed)
     }
 
     /// The address of this node's API, if the key holder sees the members.
     fn own_address(&self) -> Option<&str> {
-        self.nodes.iter().find(|node| node.flag("is_self")).map(|node| node.text("api_address"))
+        self.nodes.iter().find(|node| node.is_self).map(|node| node.api_address.as_str())
     }
 
     /// The node to use if a load balancer has sent the form to another one. All nodes name the same.
-    fn common_node(&self) -> Option<&Value> {
+    fn common_node(&self) -> Option<&NodeSealState> {
         self.nodes
             .iter()
-            .find(|node| node.text("state") != "unreachable")
+            .find(|node| node.state != SealState::Unreachable)
             .filter(|_| is_misrouted(self.request))
     }
 
@@ -91,19 +87,19 @@ impl UnsealPage<'_> {
 struct OtherNodesPage<'a> {
     /// Confirms this list. It is empty once the list was confirmed.
     nonce: &'a str,
-    members: &'a [Value],
+    members: &'a [UnsealCandidate],
 }
 
 impl OtherNodesPage<'_> {
     fn has_sealed_members(&self) -> bool {
-        self.members.iter().any(|member| member.text("state") == "sealed")
+        self.members.iter().any(|member| member.state == SealState::Sealed)
     }
 }
 
 #[derive(Template)]
 #[template(path = "check_key.html")]
-struct CheckKeyPage<'a> {
-    share: Option<&'a Value>,
+struct CheckKeyPage {
+    share: Option<ShareFacts>,
 }
 
 /// Shows the progress and the form.
@@ -113,8 +109,8 @@ pub(super) async fn show(request: Arc<PageRequest>) -> PageResult {
 
 async fn show_progress(request: &PageRequest, error: Option<ApiError>) -> PageResult {
     let status = request.seal_status().await?;
-    let node = request.call_public(Read, "sys/storage/raft/bootstrap/address", json!({})).await?;
-    if !status.flag("initialized") && error.is_none() {
+    let node = request.call_public(Read, "sys/storage/raft/bootstrap/address", json!({})).await?.parse()?;
+    if !status.initialized && error.is_none() {
         return redirect("/ui/init");
     }
     // The ticket in the cookie is only valid on the node that has issued it.
@@ -122,12 +118,11 @@ async fn show_progress(request: &PageRequest, error: Option<ApiError>) -> PageRe
         true => new_ticket(request).await,
         false => KEY_HOLDER.get(&request.head).unwrap_or_default().to_owned(),
     };
-    let nodes = match ticket.is_empty() {
-        true => SecretJson::default(),
+    let UnsealStatus { nodes, waiting } = match ticket.is_empty() {
+        true => UnsealStatus::default(),
         false => unseal_status(request, json!({ "ticket": ticket })).await,
     };
-    let (nodes, waiting) = (nodes.items("nodes"), nodes.texts("waiting"));
-    let page = UnsealPage { request, status: &status, node: &node, nodes, waiting };
+    let page = UnsealPage { request, status: &status, node, nodes, waiting };
     let response = request.show_with(error, "Unseal", &page)?;
     match request.query("view") {
         "progress" => refresh(response, REFRESH_S, "/ui/unseal?view=progress"),
@@ -154,12 +149,13 @@ fn entered_key(request: &PageRequest) -> SecretString {
 
 /// Exchanges the key in the form for a ticket. It is empty if the key is not valid.
 async fn new_ticket(request: &PageRequest) -> String {
-    unseal_status(request, json!({ "key": entered_key(request).expose() })).await.text("ticket").to_owned()
+    unseal_status::<KeyHolderTicket>(request, json!({ "key": entered_key(request).expose() })).await.ticket
 }
 
 /// Asks for the other nodes. The page works without them, so no failure is an error.
-async fn unseal_status(request: &PageRequest, proof: Value) -> SecretJson {
-    request.call_public(Update, "sys/unseal-status", proof).await.unwrap_or_default()
+async fn unseal_status<T: DeserializeOwned + Default>(request: &PageRequest, proof: Value) -> T {
+    let answer = request.call_public(Update, "sys/unseal-status", proof).await;
+    answer.and_then(|answer| answer.parse()).unwrap_or_default()
 }
 
 /// Enters one key.
@@ -184,18 +180,16 @@ async fn enter_key(request: &PageRequest) -> PageResult {
     let before = request.seal_status().await?;
     let fields =
         json!({ "key": key.expose(), "cluster": true, "migrate": !request.field("migrate").is_empty() });
-    let after = request.call_public(Update, "sys/unseal", fields).await.map_err(explain_refusal)?;
-    let other_nodes = OtherNodesPage {
-        nonce: after["ceremony"].text("nonce"),
-        members: after["ceremony"].items("members"),
-    };
+    let after: SealStatus =
+        request.call_public(Update, "sys/unseal", fields).await.map_err(explain_refusal)?.parse()?;
+    let ClusterUnseal { members, nonce } = after.cluster_unseal.unwrap_or_default();
+    let other_nodes = OtherNodesPage { nonce: &nonce, members: &members };
     let is_last = !other_nodes.nonce.is_empty();
     // A node that is still unsealing cannot list the others yet.
-    let response = if is_last && (after.flag("sealed") || other_nodes.has_sealed_members()) {
+    let response = if is_last && (after.sealed || other_nodes.has_sealed_members()) {
         request.show("Unseal the other nodes", &other_nodes)?
     } else {
-        let is_repeated =
-            after.number("progress") > 0 && after.number("progress") == before.number("progress");
+        let is_repeated = after.progress > 0 && after.progress == before.progress;
         redirect(&format!(
             "/ui/unseal?node={node}&key={}",
             if is_repeated { "repeated" } else { "accepted" }
@@ -227,16 +221,15 @@ pub(super) async fn unseal_other_nodes(request: Arc<PageRequest>) -> PageResult 
     let (nonce, is_confirmed) = (request.field("nonce"), request.field("action") == "unseal");
     let fields =
         if is_confirmed { json!({ "nonce": nonce }) } else { json!({ "nonce": nonce, "members": [] }) };
-    let answer = match request.call_public(Update, "sys/unseal-members", fields).await {
+    let answer: ClusterUnseal = match request.call_public(Update, "sys/unseal-members", fields).await {
         Err(ApiError::Sealed) => {
             return request.show("Unseal the other nodes", &OtherNodesPage { nonce, members: &[] });
         }
         Err(error) => return show_progress(&request, Some(error)).await,
-        Ok(answer) => answer,
+        Ok(answer) => answer.parse()?,
     };
-    let page =
-        OtherNodesPage { nonce: if is_confirmed { "" } else { nonce }, members: answer.items("members") };
-    match page.members.iter().all(|member| member.text("state") == "unsealed") {
+    let page = OtherNodesPage { nonce: if is_confirmed { "" } else { nonce }, members: &answer.members };
+    match page.members.iter().all(|member| member.state == SealState::Unsealed) {
         true => redirect("/ui/unseal"),
         false => request.show("Unseal the other nodes", &page),
     }
@@ -252,7 +245,7 @@ pub(super) async fn check_key(request: Arc<PageRequest>) -> PageResult {
         .await
     {
         Ok(share) => {
-            let response = request.show("Check my key", &CheckKeyPage { share: Some(&share) })?;
+            let response = request.show("Check my key", &CheckKeyPage { share: Some(share.parse()?) })?;
             remember_key_holder(&request, response).await
         }
         Err(error) => {

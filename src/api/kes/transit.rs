@@ -10,7 +10,12 @@ use axum::{
 };
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use http::{StatusCode, request::Parts};
+use keystead_client::{
+    KeyMetadata,
+    documents::{rfc3339, unix_ms},
+};
 use keystead_keys::KesCipher;
+use serde::Deserialize as _;
 use serde_json::{Map, Value};
 use tokio::sync::watch;
 
@@ -170,11 +175,13 @@ impl Backend for KesApi {
 
     async fn describe_key(&self, call: Call) -> KesResult<KeyInfo> {
         let data = self.run(call, Map::new()).await?;
+        let key = KeyMetadata::deserialize(&data.0);
+        let mut key =
+            key.map_err(|error| kes_error(ApiError::internal("reading the metadata of a key", &error)))?;
         // Clients refuse other names, and use this one only to show it.
-        let cipher =
-            if data.text("type").contains("chacha20") { KesCipher::ChaCha20 } else { KesCipher::Aes256 };
-        let by = data.0.get("tags").and_then(|tags| tags[CREATED_BY].as_str()).unwrap_or_default();
-        let created = Created { at: data.text("creation_time").to_owned(), by: by.to_owned() };
+        let cipher = if key.key_type.contains("chacha20") { KesCipher::ChaCha20 } else { KesCipher::Aes256 };
+        let by = key.tags.remove(CREATED_BY).unwrap_or_default();
+        let created = Created { at: rfc3339(unix_ms(key.creation_time)), by };
         Ok(KeyInfo { algorithm: cipher.name().to_owned(), created })
     }
 

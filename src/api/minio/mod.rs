@@ -133,10 +133,10 @@ async fn answer(
     Ok(match call.endpoint {
         Endpoint::ListNames => documents::names(&data, call.parameter("pattern").unwrap_or_default()),
         Endpoint::ListDetails => documents::details(&data, call.limit()?),
-        Endpoint::Create => documents::key("created", &data["name"], None),
-        Endpoint::Describe => documents::key("described", &data["name"], Some(&data)),
-        Endpoint::Enable => documents::key("enabled", &data["name"], Some(&data)),
-        Endpoint::Disable => documents::key("disabled", &data["name"], Some(&data)),
+        Endpoint::Create => documents::created(call.key()?),
+        Endpoint::Describe => documents::key("described", &data)?,
+        Endpoint::Enable => documents::key("enabled", &data)?,
+        Endpoint::Disable => documents::key("disabled", &data)?,
         Endpoint::Status | Endpoint::BucketLocation | Endpoint::TestKey => documents::status(),
     })
 }

@@ -1,8 +1,9 @@
 //! `sys/health`, `sys/livez` and `sys/readyz`, which load balancers and orchestrators call.
 
+use keystead_client::documents::HealthStatus;
 use keystead_storage::units;
 use schemars::JsonSchema;
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 use serde_json::Value;
 
 use crate::{
@@ -91,34 +92,6 @@ impl Core {
 }
 
 async fn health(call: NodeCall<'_>, query: HealthFields) -> HandlerResult {
-    #[derive(Serialize)]
-    struct Body<'a> {
-        initialized: bool,
-        sealed: bool,
-        standby: bool,
-        performance_standby: bool,
-        replication_performance_mode: &'a str,
-        replication_dr_mode: &'a str,
-        server_time_utc: u64,
-        version: &'a str,
-        keystead_version: &'a str,
-        enterprise: bool,
-        #[serde(skip_serializing_if = "Option::is_none")]
-        cluster_name: Option<&'a str>,
-        #[serde(skip_serializing_if = "Option::is_none")]
-        cluster_id: Option<&'a str>,
-        echo_duration_ms: u64,
-        clock_skew_ms: i64,
-        replication_primary_canary_age_ms: u64,
-        #[serde(skip_serializing_if = "std::ops::Not::not")]
-        removed_from_cluster: bool,
-        #[serde(skip_serializing_if = "Option::is_none")]
-        ha_connection_healthy: Option<bool>,
-        #[serde(skip_serializing_if = "Option::is_none")]
-        failure: Option<&'a str>,
-        #[serde(skip_serializing_if = "<[String]>::is_empty")]
-        warnings: &'a [String],
-    }
     let facts = call.core.node.health();
     let closed = facts.sealed || !facts.initialized;
     let mut state = facts.state();
@@ -148,27 +121,22 @@ async fn health(call: NodeCall<'_>, query: HealthFields) -> HandlerResult {
         state = HealthState::Active;
     }
     let mode = if closed || !facts.leader_known { "unknown" } else { "disabled" };
-    let body = go_json::to_string(&Body {
+    let body = go_json::to_string(&HealthStatus {
         initialized: facts.initialized,
-        sealed: facts.sealed,
+        sealed: Some(facts.sealed),
         standby: closed || facts.standby,
-        performance_standby: false,
-        replication_performance_mode: mode,
-        replication_dr_mode: mode,
+        replication_performance_mode: mode.to_owned(),
+        replication_dr_mode: mode.to_owned(),
         server_time_utc: facts.server_time_s,
-        version: API_VERSION,
-        keystead_version: VERSION,
-        enterprise: false,
-        cluster_name: facts.cluster_name.as_deref(),
-        cluster_id: facts.cluster_id.as_deref(),
-        // Vault measures these between the nodes of a cluster. Clients expect the fields.
-        echo_duration_ms: 0,
-        clock_skew_ms: 0,
-        replication_primary_canary_age_ms: 0,
+        version: API_VERSION.to_owned(),
+        keystead_version: VERSION.to_owned(),
         removed_from_cluster: facts.removed,
         ha_connection_healthy: (!closed && facts.standby).then_some(!facts.cannot_serve),
-        failure: facts.failure.as_deref(),
-        warnings: &call.core.warnings(&facts, call.request),
+        warnings: call.core.warnings(&facts, call.request),
+        cluster_name: facts.cluster_name,
+        cluster_id: facts.cluster_id,
+        failure: facts.failure,
+        ..HealthStatus::default()
     });
     Ok(ResponseBody::Health { state, code: codes[state as usize], body })
 }

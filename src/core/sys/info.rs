@@ -3,6 +3,7 @@
 
 use std::sync::LazyLock;
 
+use keystead_client::documents::{HaStatus, to_map};
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
@@ -129,25 +130,7 @@ fn metrics(core: &Core, fields: MetricsFields) -> HandlerResult {
 fn ha_status(call: &Call<'_>, _: NoFields, _: &mut Transaction) -> HandlerResult {
     let mut nodes = call.core.node.ha_nodes()?;
     nodes.sort_by(|a, b| a.api_address.cmp(&b.api_address));
-    let nodes: Value = nodes
-        .into_iter()
-        .map(|node| {
-            json!({
-                "active_node": node.active,
-                "api_address": node.api_address,
-                "clock_skew_ms": 0,
-                "cluster_address": node.cluster_address,
-                "echo_duration_ms": 0,
-                "hostname": node.name,
-                "last_echo": node.last_echo_ms.map(rfc3339),
-                "log_engine": node.log_engine.as_str(),
-                "replication_primary_canary_age_ms": 0,
-                "upgrade_version": node.version,
-                "version": node.version,
-            })
-        })
-        .collect();
-    Ok(ResponseBody::data_and_top_level(json::object([("nodes", nodes)])))
+    Ok(ResponseBody::data_and_top_level(to_map(&HaStatus { nodes })))
 }
 
 /// Returns the logger in the path of a request. `None` for all loggers.

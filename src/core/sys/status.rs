@@ -3,16 +3,15 @@
 //! They work while the node is sealed, not initialized or without a leader, and return plain JSON
 //! without Vault's envelope.
 
+use keystead_client::documents::{
+    ClusterUnseal, InitKeys, SealBackendStatus, SealBackends, SealStatus, SealWraps, to_map,
+};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 
 use crate::{
     core::{
-        node::{
-            ClusterUnseal, InitRequest, JoinRequest, ResetRequest, SealStatus, SealWrap, UnsealCandidate,
-            UnsealRequest,
-        },
+        node::{InitRequest, JoinRequest, ResetRequest, UnsealRequest},
         pipeline::{Access, NodeCall, Route, effect, local, route},
         settings::RAFT,
     },
@@ -21,8 +20,8 @@ use crate::{
         Operation::{Read, Update},
         ResponseBody,
         fields::{AnyFields, NoFields},
-        go_json, json,
-        time::{ZERO_TIME, rfc3339},
+        go_json,
+        time::rfc3339,
     },
     secret::SecretString,
 };
@@ -124,36 +123,21 @@ async fn init_status(call: NodeCall<'_>, _: NoFields) -> HandlerResult {
 
 async fn init(call: NodeCall<'_>, fields: InitRequest) -> HandlerResult {
     let made = call.core.node.init(fields).await?;
-
-    #[derive(Serialize, Default)]
-    struct Body<'a> {
-        keys: Vec<&'a str>,
-        keys_base64: Vec<&'a str>,
-        #[serde(skip_serializing_if = "Option::is_none")]
-        recovery_keys: Option<Vec<&'a str>>,
-        #[serde(skip_serializing_if = "Option::is_none")]
-        recovery_keys_base64: Option<Vec<&'a str>>,
-        #[serde(skip_serializing_if = "Vec::is_empty")]
-        break_glass_keys: Vec<&'a str>,
-        #[serde(skip_serializing_if = "Vec::is_empty")]
-        break_glass_keys_base64: Vec<&'a str>,
-        root_token: &'a str,
-    }
     let hex = made.keys_hex.iter().map(SecretString::expose).collect();
     let base64 = made.keys_base64.iter().map(SecretString::expose).collect();
     let root_token = made.root_token.expose();
     let body = if made.recovery {
         let (recovery_keys, recovery_keys_base64) = (Some(hex), Some(base64));
-        Body {
+        InitKeys {
             recovery_keys,
             recovery_keys_base64,
             break_glass_keys: made.break_glass_hex.iter().map(SecretString::expose).collect(),
             break_glass_keys_base64: made.break_glass_base64.iter().map(SecretString::expose).collect(),
             root_token,
-            ..Body::default()
+            ..InitKeys::default()
         }
     } else {
-        Body { keys: hex, keys_base64: base64, root_token, ..Body::default() }
+        InitKeys { keys: hex, keys_base64: base64, root_token, ..InitKeys::default() }
     };
     Ok(ResponseBody::Raw(go_json::shares_to_string(&body)))
 }
@@ -172,24 +156,16 @@ async fn unseal(call: NodeCall<'_>, (share, fields): (ShareField, UnsealFields))
         nonce_required: call.context.no_unseal_reset,
     });
     let status = call.core.node.unseal(UnsealRequest { key, reset, migrate, cluster }).await?;
-    Ok(seal_status_body(call, &status))
+    Ok(seal_status_body(call, status))
 }
 
 async fn unseal_members(call: NodeCall<'_>, fields: UnsealMembersFields) -> HandlerResult {
     let members = call.core.node.unseal_members(fields.nonce, fields.members).await?;
-    Ok(raw(&serde_json::json!({ "members": members.iter().map(unseal_candidate_json).collect::<Vec<_>>() })))
+    Ok(raw(&ClusterUnseal { members, nonce: String::new() }))
 }
 
 async fn verify_share(call: NodeCall<'_>, share: ShareField) -> HandlerResult {
-    let facts = call.core.node.verify_share(&share.required()?)?;
-    Ok(raw(&serde_json::json!({
-        "valid": true,
-        "kind": facts.kind,
-        "number": facts.number,
-        "n": facts.shares,
-        "t": facts.threshold,
-        "generation": facts.generation,
-    })))
+    Ok(raw(&to_map(&call.core.node.verify_share(&share.required()?)?)))
 }
 
 async fn seal(call: NodeCall<'_>, _: NoFields) -> HandlerResult {
@@ -205,62 +181,18 @@ async fn seal_status(call: NodeCall<'_>, _: NoFields) -> HandlerResult {
         // unseal.
         status.nonce.clear();
     }
-    Ok(seal_status_body(call, &status))
+    Ok(seal_status_body(call, status))
 }
 
-fn seal_status_body(call: NodeCall<'_>, status: &SealStatus) -> ResponseBody {
-    #[derive(Serialize)]
-    struct Body<'a> {
-        r#type: &'a str,
-        initialized: bool,
-        sealed: bool,
-        t: u32,
-        n: u32,
-        progress: u32,
-        nonce: &'a str,
-        version: &'a str,
-        keystead_version: &'a str,
-        build_date: &'a str,
-        migration: bool,
-        #[serde(skip_serializing_if = "Option::is_none")]
-        cluster_name: Option<&'a str>,
-        #[serde(skip_serializing_if = "Option::is_none")]
-        cluster_id: Option<&'a str>,
-        recovery_seal: bool,
-        #[serde(skip_serializing_if = "std::ops::Not::not")]
-        break_glass: bool,
-        storage_type: &'a str,
-        log_engine: &'a str,
-        #[serde(skip_serializing_if = "std::ops::Not::not")]
-        removed_from_cluster: bool,
-        #[serde(skip_serializing_if = "Option::is_none")]
-        ceremony: Option<Value>,
-        #[serde(skip_serializing_if = "Option::is_none")]
-        last_scheduled_snapshot: Option<String>,
-        #[serde(skip_serializing_if = "Vec::is_empty")]
-        warnings: Vec<String>,
-    }
+fn seal_status_body(call: NodeCall<'_>, status: SealStatus) -> ResponseBody {
     let health = call.core.node.health();
-    raw(&Body {
-        r#type: &status.seal_type,
-        initialized: status.initialized,
-        sealed: status.sealed,
-        t: status.threshold,
-        n: status.shares,
-        progress: status.progress,
-        nonce: &status.nonce,
-        version: API_VERSION,
-        keystead_version: VERSION,
-        build_date: BUILD_DATE,
-        migration: status.migration,
-        cluster_name: status.cluster_name.as_deref(),
-        cluster_id: status.cluster_id.as_deref(),
-        recovery_seal: status.recovery_seal,
-        break_glass: status.break_glass,
-        storage_type: call.core.settings.storage_type,
-        log_engine: call.core.settings.log_engine.as_str(),
+    raw(&SealStatus {
+        version: API_VERSION.to_owned(),
+        keystead_version: Some(VERSION.to_owned()),
+        build_date: BUILD_DATE.to_owned(),
+        storage_type: call.core.settings.storage_type.to_owned(),
+        log_engine: Some(call.core.settings.log_engine.as_str().to_owned()),
         removed_from_cluster: health.removed,
-        ceremony: status.cluster_unseal.as_ref().map(cluster_unseal_json),
         last_scheduled_snapshot: health.last_snapshot_ms.map(rfc3339),
         warnings: [
             health.failure.iter().cloned().collect(),
@@ -269,16 +201,17 @@ fn seal_status_body(call: NodeCall<'_>, status: &SealStatus) -> ResponseBody {
             call.core.warnings(&health, call.request),
         ]
         .concat(),
+        ..status
     })
 }
 
 async fn read_seal_wraps(call: NodeCall<'_>, _: NoFields) -> HandlerResult {
-    Ok(seal_wraps(&call.core.node.seal_wraps().await?))
+    Ok(ResponseBody::data(to_map(&SealWraps { seals: call.core.node.seal_wraps().await? })))
 }
 
 /// Wraps the root key again for the seals that need it.
 async fn sync_seals(call: NodeCall<'_>, fields: SyncFields) -> HandlerResult {
-    Ok(seal_wraps(&call.core.node.sync_seals(fields.prune).await?))
+    Ok(ResponseBody::data(to_map(&SealWraps { seals: call.core.node.sync_seals(fields.prune).await? })))
 }
 
 async fn feature_flags(_: NodeCall<'_>, _: NoFields) -> HandlerResult {
@@ -309,81 +242,22 @@ async fn leader(call: NodeCall<'_>, _: NoFields) -> HandlerResult {
     if call.core.node.unsealed().is_none() {
         return Err(ApiError::Sealed);
     }
-    #[derive(Serialize)]
-    struct Body {
-        ha_enabled: bool,
-        is_self: bool,
-        active_time: String,
-        leader_address: String,
-        leader_cluster_address: String,
-        performance_standby: bool,
-        performance_standby_last_remote_wal: u64,
-        raft_committed_index: u64,
-        raft_applied_index: u64,
-    }
-    let status = call.core.node.leader_status();
-    let active_time = if status.is_self { rfc3339(status.active_since_ms) } else { ZERO_TIME.to_owned() };
-    Ok(raw(&Body {
-        ha_enabled: status.ha_enabled && call.core.settings.storage_type == RAFT,
-        is_self: status.is_self,
-        active_time,
-        leader_address: status.leader_address,
-        leader_cluster_address: status.leader_cluster_address,
-        performance_standby: false,
-        performance_standby_last_remote_wal: 0,
-        raft_committed_index: status.committed_index,
-        raft_applied_index: status.applied_index,
-    }))
+    let mut status = call.core.node.leader_status();
+    status.ha_enabled &= call.core.settings.storage_type == RAFT;
+    Ok(raw(&status))
 }
 
 fn raw<T: Serialize>(body: &T) -> ResponseBody {
     ResponseBody::Raw(go_json::to_string(body))
 }
 
-/// The response of `sys/seal-backend-sync`.
-fn seal_wraps(wraps: &[SealWrap]) -> ResponseBody {
-    let seals: Vec<Value> = wraps
-        .iter()
-        .map(|wrap| {
-            serde_json::json!({
-                "key": wrap.key,
-                "name": wrap.name,
-                "root_generation": wrap.root_generation,
-                "state": wrap.state.name(),
-                "type": wrap.kind,
-                "why": wrap.why,
-                "wrap_id": wrap.wrap_id,
-                "wrapped_by": wrap.wrapped_by,
-            })
-        })
-        .collect();
-    ResponseBody::data(json::object([("seals", seals.into())]))
-}
-
 /// The response of `sys/seal-backend-status`, as in Vault 1.16.
 async fn seal_backends(call: NodeCall<'_>, _: NoFields) -> HandlerResult {
-    #[derive(Serialize)]
-    struct Backend<'a> {
-        name: &'a str,
-        configured: bool,
-        disabled: bool,
-        healthy: bool,
-        #[serde(skip_serializing_if = "Option::is_none")]
-        unhealthy_since: Option<String>,
-    }
-    #[derive(Serialize)]
-    struct Body<'a> {
-        healthy: bool,
-        #[serde(skip_serializing_if = "Option::is_none")]
-        unhealthy_since: Option<String>,
-        backends: Vec<Backend<'a>>,
-        fully_wrapped: bool,
-    }
     let seals = call.core.node.seal_backends();
     let backends: Vec<_> = seals
         .iter()
-        .map(|seal| Backend {
-            name: &seal.name,
+        .map(|seal| SealBackendStatus {
+            name: seal.name.clone(),
             configured: true,
             disabled: false,
             healthy: seal.unhealthy_since_ms.is_none(),
@@ -391,27 +265,10 @@ async fn seal_backends(call: NodeCall<'_>, _: NoFields) -> HandlerResult {
         })
         .collect();
     let first = seals.iter().filter_map(|seal| seal.unhealthy_since_ms).min();
-    Ok(raw(&Body {
+    Ok(raw(&SealBackends {
         healthy: first.is_none(),
         unhealthy_since: first.map(rfc3339),
         backends,
         fully_wrapped: seals.iter().all(|seal| seal.wraps),
     }))
-}
-
-/// The other members in the response to the last unseal share.
-fn cluster_unseal_json(unseal: &ClusterUnseal) -> Value {
-    let members: Vec<Value> = unseal.members.iter().map(unseal_candidate_json).collect();
-    serde_json::json!({ "nonce": unseal.nonce, "members": members })
-}
-
-fn unseal_candidate_json(member: &UnsealCandidate) -> Value {
-    serde_json::json!({
-        "node_id": member.node_id,
-        "cluster_address": member.cluster_addr,
-        "listed_address": member.listed_addr,
-        "fingerprint": member.fingerprint,
-        "state": member.state.name(),
-        "why": member.why,
-    })
 }

@@ -1,14 +1,15 @@
 //! `keys/<name>`: create, read, configure, rotate, trim and delete a key, as in Vault.
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
+use keystead_client::documents::{KeyVersion, TransitKey, to_map};
 use keystead_keys::{
     self as algorithms, ConfigUpdate, Event, Key, KeyOptions, KeyType, SLOW_STACK_BYTES, StoredVersion,
     Version, decode_base64, format_id,
 };
 use schemars::JsonSchema;
 use serde::Deserialize;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use super::{MAX_RECORDED_BYTES, hsm, life_cycle::LabelFields, slow_work, store};
 use crate::{
@@ -16,7 +17,7 @@ use crate::{
     logical::{
         ApiError, HandlerResult, KeyErrorCode, ResponseBody,
         fields::{NoFields, Ttl},
-        json::{into_object, object},
+        json::object,
         time::rfc3339,
     },
     secret::wiping_stack,
@@ -283,24 +284,35 @@ fn describe_changed(key: &Key, view: &mut MountView) -> HandlerResult {
 /// Returns the response with Vault's fields of a key, and the latest versions that fit in `max_bytes`.
 fn describe(key: &Key, context: &[u8], max_bytes: usize, view: &mut MountView) -> HandlerResult {
     let key_type = key.key_type;
-    let mut data = into_object(json!({
-        "name": key.name,
-        "type": key_type.to_string(),
-        "derived": key.is_derived(),
-        "deletion_allowed": key.deletion_allowed,
-        "exportable": key.exportable,
-        "allow_plaintext_backup": key.allow_plaintext_backup,
-        "auto_rotate_period": key.auto_rotate_period_s,
-        "imported_key": key.imported,
-        "latest_version": key.latest_version,
-        "min_available_version": key.min_available_version,
-        "min_decryption_version": key.min_decryption_version,
-        "min_encryption_version": key.min_encryption_version,
-        "supports_encryption": key_type.supports_encryption(),
-        "supports_decryption": key_type.supports_encryption(),
-        "supports_signing": key_type.supports_signing(),
-        "supports_derivation": key_type.supports_derivation(),
-    }));
+    let (mut keys, mut warnings) = (None, Vec::new());
+    if !matches!(key_type, KeyType::Hmac) {
+        let versions = store::versions(key, key.usable_versions(), view)?;
+        let described =
+            wiping_stack::<SLOW_STACK_BYTES, _>(|| describe_versions(key, &versions, context, max_bytes))?;
+        if described.len() < versions.len() {
+            warnings.push("keys has only the latest versions; read the key to see all".to_owned());
+        }
+        keys = Some(described);
+    }
+    let mut data = to_map(&TransitKey {
+        name: key.name.clone(),
+        key_type: key_type.to_string(),
+        derived: key.is_derived(),
+        deletion_allowed: key.deletion_allowed,
+        exportable: key.exportable,
+        allow_plaintext_backup: key.allow_plaintext_backup,
+        auto_rotate_period: key.auto_rotate_period_s,
+        imported_key: key.imported,
+        latest_version: key.latest_version,
+        min_available_version: key.min_available_version,
+        min_decryption_version: key.min_decryption_version,
+        min_encryption_version: key.min_encryption_version,
+        supports_encryption: key_type.supports_encryption(),
+        supports_decryption: key_type.supports_encryption(),
+        supports_signing: key_type.supports_signing(),
+        supports_derivation: key_type.supports_derivation(),
+        keys,
+    });
     let event = |event: &Event| json!({ "time": rfc3339(event.time_ms), "version": event.version });
     let optional: [(&str, Option<Value>); 8] = [
         ("key_size", (key.key_size != 0).then(|| key.key_size.into())),
@@ -314,16 +326,6 @@ fn describe(key: &Key, context: &[u8], max_bytes: usize, view: &mut MountView) -
         ("convergent_encryption_version", key.convergent.then(|| (-1).into())),
     ];
     data.extend(optional.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))));
-    let mut warnings = Vec::new();
-    if !matches!(key_type, KeyType::Hmac) {
-        let versions = store::versions(key, key.usable_versions(), view)?;
-        let described =
-            wiping_stack::<SLOW_STACK_BYTES, _>(|| describe_versions(key, &versions, context, max_bytes))?;
-        if described.len() < versions.len() {
-            warnings.push("keys has only the latest versions; read the key to see all".to_owned());
-        }
-        data.insert("keys".to_owned(), described.into());
-    }
     Ok(ResponseBody::data(data).with_warnings(warnings))
 }
 
@@ -332,21 +334,21 @@ fn describe_versions(
     versions: &[(u32, Arc<Version>)],
     context: &[u8],
     max_bytes: usize,
-) -> Result<Map<String, Value>, ApiError> {
-    let (mut described, mut bytes) = (Map::new(), 0);
+) -> Result<BTreeMap<String, KeyVersion>, ApiError> {
+    let (mut described, mut bytes) = (BTreeMap::new(), 0);
     for (number, version) in versions.iter().rev() {
         let created_ms = version.stored().created_ms;
-        let value: Value = match key.key_type.is_asymmetric() {
-            false => (created_ms / 1_000).into(),
-            true => json!({
-                "name": key.key_type.algorithm_name(),
-                "public_key": algorithms::public_key(key, version, context)?.unwrap_or_default(),
-                "hybrid_public_key": "",
-                "certificate_chain": version.certificate_chain_pem(),
-                "creation_time": rfc3339(created_ms),
-            }),
+        let value = match key.key_type.is_asymmetric() {
+            false => KeyVersion::Symmetric(created_ms / 1_000),
+            true => KeyVersion::Asymmetric {
+                name: key.key_type.algorithm_name().to_string(),
+                public_key: algorithms::public_key(key, version, context)?.unwrap_or_default(),
+                hybrid_public_key: String::new(),
+                certificate_chain: version.certificate_chain_pem(),
+                creation_time: rfc3339(created_ms),
+            },
         };
-        bytes += value.to_string().len();
+        bytes += json!(value).to_string().len();
         if bytes > max_bytes {
             break;
         }

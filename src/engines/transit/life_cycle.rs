@@ -1,6 +1,9 @@
 //! What a key has beyond Vault's fields: id, aliases, description, tags, and its state.
 
-use keystead_keys::{self as algorithms, Error, Key, MetadataUpdate, format_id};
+use std::time::{Duration, UNIX_EPOCH};
+
+use keystead_client::{KeyMetadata, KeyState, documents::to_map};
+use keystead_keys::{self as algorithms, Error, Key, MetadataUpdate, State, format_id};
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
@@ -11,8 +14,7 @@ use crate::{
     logical::{
         ApiError, HandlerResult, ResponseBody,
         fields::{NoFields, Pairs, Ttl},
-        json::{into_object, object},
-        time::rfc3339,
+        json::object,
     },
     policy::Capability,
 };
@@ -179,28 +181,33 @@ fn metadata(key: &Key, view: &mut MountView) -> Result<Map<String, Value>, ApiEr
         Some(at_ms) => view.postponed_ms(&[store::DELETE, &key.name])?.max(Some(at_ms)),
         None => None,
     };
-    Ok(into_object(json!({
-        "id": format_id(&key.id),
-        "name": key.name,
-        "aliases": key.aliases,
-        "description": key.description,
-        "tags": key.tags,
-        "type": key.key_type.to_string(),
-        "parameter_set": key.key_type.parameter_set(),
-        "usage": key.usage.map(|usage| usage.to_string()),
-        "state": key.state.to_string(),
-        "origin": if is_from_kes { "kes" } else { key.origin() },
-        "hsm": key.hsm,
-        "creation_time": rfc3339(key.created_ms),
-        "update_time": rfc3339(key.updated_ms),
-        "deletion_time": deletion_ms.map(rfc3339),
-        "next_rotation_time": key.next_rotation_ms().map(rfc3339),
-        "latest_version": key.latest_version,
-        "min_decryption_version": key.min_decryption_version,
-        "deletion_allowed": key.deletion_allowed,
-        "exportable": key.exportable,
-        "derived": key.is_derived(),
-        "public_key": public_key,
-        "ethereum_address": ethereum_address,
-    })))
+    let time = |ms| UNIX_EPOCH + Duration::from_millis(ms);
+    Ok(to_map(&KeyMetadata {
+        id: format_id(&key.id),
+        name: key.name.clone(),
+        aliases: key.aliases.iter().cloned().collect(),
+        description: key.description.clone(),
+        tags: key.tags.clone(),
+        key_type: key.key_type.to_string(),
+        parameter_set: key.key_type.parameter_set().map(str::to_owned),
+        usage: key.usage.map(|usage| usage.to_string()),
+        state: match key.state {
+            State::Enabled => KeyState::Enabled,
+            State::Disabled => KeyState::Disabled,
+            State::PendingDeletion { .. } => KeyState::PendingDeletion,
+        },
+        origin: if is_from_kes { "kes" } else { key.origin() }.to_owned(),
+        hsm: key.hsm.clone(),
+        creation_time: time(key.created_ms),
+        update_time: time(key.updated_ms),
+        deletion_time: deletion_ms.map(time),
+        next_rotation_time: key.next_rotation_ms().map(time),
+        latest_version: key.latest_version,
+        min_decryption_version: key.min_decryption_version,
+        deletion_allowed: key.deletion_allowed,
+        exportable: key.exportable,
+        derived: key.is_derived(),
+        public_key,
+        ethereum_address,
+    }))
 }

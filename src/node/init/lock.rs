@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
+use keystead_client::documents::to_map;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -178,13 +179,9 @@ impl VaultNode {
         &self,
         body: &Map<String, Value>,
     ) -> Result<Map<String, Value>, ApiError> {
-        let question: Question = serde_json::from_value(Value::Object(body.clone()))
+        let question = Question::deserialize(body)
             .map_err(|_| ApiError::invalid("invalid request for the init lock"))?;
-        let answer = match serde_json::to_value(self.judge_init(&question)) {
-            Ok(Value::Object(answer)) => answer,
-            _ => unreachable!("an answer is a JSON object"),
-        };
-        Ok(answer)
+        Ok(to_map(&self.judge_init(&question)))
     }
 
     fn judge_init(&self, question: &Question) -> Answer {

@@ -7,19 +7,20 @@ use std::{
     time::{Duration, Instant},
 };
 
-use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
 use bytes::Bytes;
 use futures_util::future::join_all;
+use keystead_client::documents::to_map;
 use keystead_limits::LogRateLimiter;
 use keystead_raft::{Directory, Enrolment, Identity, OLDEST_LEVEL, random_raft_id};
 use keystead_tls::NodeKey;
+use serde::Deserialize as _;
 use serde_json::{Map, Value, json};
 use tokio::task::AbortHandle;
 
 use super::{
-    Answer, JoinState, Reply, bytes,
+    JoinState,
+    messages::{Answer, Challenge, Reply},
     target::{Obstacle, reasons},
-    text,
 };
 use crate::{
     client::{Cause, ClientError, HttpResponse},
@@ -227,15 +228,16 @@ impl VaultNode {
             Err(Obstacle::Refused(why)) => return Err(self.classify_refusal(target, why).await),
             other => other?,
         };
-        let challenge = bytes(&data, "challenge").and_then(|c| c.try_into().ok());
-        let config = bytes(&data, "seal_config").and_then(|c| SealConfig::decode(&c).ok());
-        let leader_id = text(&data, "leader_id").map(str::to_owned);
-        match (challenge, config, leader_id) {
-            (Some(challenge), Some(config), Some(leader_id)) => {
-                Ok(ChallengeResponse { challenge, leader_id, config })
-            }
-            _ => Err(Obstacle::Closed("the challenge cannot be understood".to_owned())),
-        }
+        let offer = Challenge::deserialize(&data).ok().and_then(
+            |Challenge { challenge, leader_id, seal_config, .. }| {
+                Some(ChallengeResponse {
+                    challenge,
+                    leader_id,
+                    config: SealConfig::decode(&seal_config).ok()?,
+                })
+            },
+        );
+        offer.ok_or_else(|| Obstacle::Closed("the challenge cannot be understood".to_owned()))
     }
 
     /// Tries each known address once to join the cluster that has `config`. False if none works.
@@ -290,72 +292,48 @@ impl VaultNode {
         let csr = key
             .csr_der(&settings.node_id, raft_id)
             .map_err(|e| JoinFailure::Permanent(format!("certificate request: {e}")))?;
-        let answer = Answer {
-            challenge: &offer.challenge,
-            leader_id: &offer.leader_id,
-            node_id: &settings.node_id,
+        let mut answer = Answer {
+            challenge: offer.challenge,
+            node_id: settings.node_id.clone(),
             raft_id,
-            csr: &csr,
-            certificate,
-            cluster_addr: &settings.cluster_addr,
-            api_addr: &settings.api_addr,
+            csr,
+            certificate: certificate.to_vec(),
+            cluster_addr: settings.cluster_addr.clone(),
+            api_addr: settings.api_addr.clone(),
             non_voter,
             feature_level: feature_level(),
+            oldest_level: OLDEST_LEVEL,
+            mac: Vec::new(),
         };
-        let mac = answer.mac(keys).finish();
-        let body = json!({
-            "challenge": BASE64.encode(offer.challenge),
-            "server_id": settings.node_id,
-            "raft_id": format!("{raft_id:016x}"),
-            "csr": BASE64.encode(&csr),
-            "certificate": BASE64.encode(certificate),
-            "cluster_addr": settings.cluster_addr,
-            "api_addr": settings.api_addr,
-            "non_voter": non_voter,
-            "feature_level": feature_level(),
-            "oldest_level": OLDEST_LEVEL,
-            "mac": BASE64.encode(mac),
-        });
+        answer.mac = answer.expected_mac(&offer.leader_id, keys).finish().to_vec();
+        let body = Value::from(to_map(&answer));
         let data = put(target, "/v1/sys/storage/raft/bootstrap/answer", &body).await;
         let data = data.map_err(JoinFailure::Retry)?;
-        self.accept_reply(target, &data, &offer.challenge, &mac, keys, (raft_id, &key, enrolled.as_ref()))
-            .await
+        self.accept_reply(target, &data, &answer, keys, (&key, enrolled.as_ref())).await
     }
 
     /// Verifies the leader's reply, stores the identity and starts replication.
-    #[allow(clippy::too_many_arguments)]
     async fn accept_reply(
         &self,
         target: &JoinTarget,
         data: &Map<String, Value>,
-        challenge: &[u8],
-        answer_mac: &[u8],
+        answer: &Answer,
         keys: &VaultKeys,
-        (raft_id, key, enrolled): (u64, &NodeKey, Option<&ExternalCertificate>),
+        (key, enrolled): (&NodeKey, Option<&ExternalCertificate>),
     ) -> Result<(), JoinFailure> {
         let false_leader = || {
             metrics::counter!("keystead_join_false_replies").increment(1);
             let text = "the reply is not from a node that holds this vault's root key; check leader_api_addr and its CA";
             JoinFailure::Retry(Obstacle::Closed(text.to_owned()))
         };
-        let field = |name| bytes(data, name).ok_or_else(false_leader);
-        let (certificate, ca_certificate) = (field("certificate")?, field("ca_certificate")?);
-        let (directory, max_entry_size, mac) = (field("directory")?, field("max_entry_size")?, field("mac")?);
-        let reply = Reply {
-            challenge,
-            answer_mac,
-            certificate: &certificate,
-            ca_certificate: &ca_certificate,
-            directory: &directory,
-            max_entry_size: &max_entry_size,
-        };
-        if !reply.mac(keys).verify(&mac) {
+        let reply = Reply::deserialize(data).map_err(|_| false_leader())?;
+        if !reply.expected_mac(answer, keys).verify(&reply.mac) {
             return Err(false_leader());
         }
+        let Reply { certificate, ca_certificate, directory, max_entry_size, .. } = reply;
         if let Some(enrolled) = enrolled {
             enrolled.check_join_response(&certificate, &ca_certificate).map_err(JoinFailure::Permanent)?;
         }
-        let max_entry_size = u64::from_be_bytes(max_entry_size.try_into().map_err(|_| false_leader())?);
         let (directory, _) = Directory::decode(&directory).map_err(|_| false_leader())?;
         let others = directory.authorities.iter().filter(|other| other.cert_der != ca_certificate);
         let others = others.map(|other| other.cert_der.clone()).collect();
@@ -363,11 +341,11 @@ impl VaultNode {
             directory.cluster_id,
             directory.epoch,
             self.settings.node_id.clone(),
-            raft_id,
+            answer.raft_id,
             key,
             certificate,
             ca_certificate,
-            max_entry_size,
+            u64::from_be_bytes(max_entry_size),
         );
         identity.other_ca_certs_der = others;
         let refused = |e: &dyn std::fmt::Display| JoinFailure::Permanent(e.to_string());

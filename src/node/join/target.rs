@@ -3,6 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use keystead_client::documents::{self, NodeAddress};
 use keystead_tls::ClientTls;
 use parking_lot::{Mutex, RwLock};
 use serde::de::DeserializeOwned;
@@ -194,20 +195,13 @@ impl VaultNode {
     pub(super) async fn classify_refusal(&self, target: &JoinTarget, why: String) -> Obstacle {
         let response = target.request("GET", crate::node::recovery::address_discovery::PATH, None).await;
         let body = response.ok().and_then(|response| serde_json::from_slice::<Value>(&response.body).ok());
-        let Some(Value::Object(response)) = body else { return Obstacle::Closed(why) };
-        match () {
-            () if self.is_own_process(&response) => Obstacle::Itself,
-            () if response.contains_key("raft_id") || response.contains_key("errors") => {
-                Obstacle::Closed(why)
-            }
-            () => Obstacle::Empty,
+        let body = body.filter(|body| body.is_object() && body.get("errors").is_none());
+        match body.as_ref().map(documents::parse::<NodeAddress>) {
+            // The address does not show this, because a node can have several.
+            Some(Ok(node)) if node.process_id == self.process_id => Obstacle::Itself,
+            Some(Ok(node)) if node.raft_id.is_none() => Obstacle::Empty,
+            _ => Obstacle::Closed(why),
         }
-    }
-
-    /// Whether a response comes from this process.
-    /// The address does not show that, because a node can have several.
-    fn is_own_process(&self, answer: &serde_json::Map<String, Value>) -> bool {
-        answer.get("process_id").and_then(Value::as_str) == Some(&self.process_id)
     }
 
     /// Returns why this empty node cannot join a cluster; `None` if nothing is known to prevent it.

@@ -4,13 +4,14 @@
 //! unseal the vault nor remove the last one. The recovery keys are only verified and counted, not
 //! combined. The state is kept in memory on the leader.
 
+use keystead_client::documents::{BreakGlassProgress, BreakGlassResult, BreakGlassStatus, to_map};
 use keystead_raft::Consensus as _;
-use serde_json::{Map, Value, json};
+use serde_json::{Map, Value};
 
 use super::share_quorum::{KeyHolders, ShareQuorum};
 use crate::{
     core::node::{BreakGlassChange, BreakGlassRequest},
-    logical::{ApiError, json},
+    logical::ApiError,
     node::{Seals, VaultNode, init::check_share_numbers},
     seal::{BREAK_GLASS_SEAL, InitParams, SealConfig, Share, ShareSet},
     secret::{RootKey, SecretString},
@@ -59,16 +60,15 @@ impl VaultNode {
     pub(in crate::node) fn break_glass_status(&self) -> Result<Map<String, Value>, ApiError> {
         let config = self.seal_configs()?.pop().ok_or(ApiError::Sealed)?;
         let set = break_glass(&config);
-        let seals: Vec<_> = config.auto_seals().map(|(entry, _)| entry.name.as_str()).collect();
-        Ok(json::into_object(json!({
-            "enabled": set.is_some(),
-            "n": set.map_or(0, |set| set.shares),
-            "t": set.map_or(0, |set| set.threshold),
-            "generation": set.map_or(0, |set| set.generation),
-            "root_generation": config.root_generation,
-            "seals": seals,
-            "warning": Seals::single_seal_warning(&config).unwrap_or_default(),
-        })))
+        Ok(to_map(&BreakGlassStatus {
+            enabled: set.is_some(),
+            shares: set.map_or(0, |set| set.shares),
+            threshold: set.map_or(0, |set| set.threshold),
+            generation: set.map_or(0, |set| set.generation),
+            root_generation: config.root_generation,
+            seals: config.auto_seals().map(|(entry, _)| entry.name.clone()).collect(),
+            warning: Seals::single_seal_warning(&config).unwrap_or_default(),
+        }))
     }
 
     /// Starts, approves or cancels the creation or deletion of the break-glass keys, on the leader.
@@ -182,27 +182,26 @@ impl VaultNode {
 
 fn progress(operation: Option<&BreakGlassOperation>, recovery: Option<&ShareSet>) -> Map<String, Value> {
     let params = operation.and_then(|operation| operation.params);
-    json::into_object(json!({
-        "nonce": operation.map(|operation| operation.quorum.nonce()).unwrap_or_default(),
-        "started": operation.is_some(),
-        "n": params.map_or(0, |params| params.shares),
-        "t": params.map_or(0, |params| params.threshold),
-        "progress": operation.map_or(0, |operation| operation.quorum.progress()),
-        "required": recovery.map_or(0, |set| set.threshold),
-        "complete": false,
-    }))
+    to_map(&BreakGlassProgress {
+        nonce: operation.map(|operation| operation.quorum.nonce()).unwrap_or_default().to_owned(),
+        started: operation.is_some(),
+        shares: params.map_or(0, |params| params.shares),
+        threshold: params.map_or(0, |params| params.threshold),
+        progress: operation.map_or(0, |operation| operation.quorum.progress()),
+        required: recovery.map_or(0, |set| set.threshold),
+        complete: false,
+    })
 }
 
 fn completed(operation: &BreakGlassOperation, made: &[Share]) -> Map<String, Value> {
-    let texts = |text: fn(&Share) -> SecretString| -> Vec<String> {
-        made.iter().map(|share| text(share).expose().to_owned()).collect()
-    };
-    json::into_object(json!({
-        "nonce": operation.quorum.nonce(),
-        "complete": true,
-        "n": made.len(),
-        "t": operation.params.map_or(0, |params| params.threshold),
-        "keys": texts(Share::to_hex),
-        "keys_base64": texts(Share::to_base64),
-    }))
+    let (hex, base64): (Vec<_>, Vec<_>) =
+        made.iter().map(|share| (share.to_hex(), share.to_base64())).unzip();
+    to_map(&BreakGlassResult {
+        nonce: operation.quorum.nonce(),
+        complete: true,
+        shares: made.len(),
+        threshold: operation.params.map_or(0, |params| params.threshold),
+        keys: hex.iter().map(SecretString::expose).collect(),
+        keys_base64: base64.iter().map(SecretString::expose).collect(),
+    })
 }

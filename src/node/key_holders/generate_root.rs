@@ -7,15 +7,16 @@ use base64::{
     Engine as _,
     engine::general_purpose::{STANDARD, STANDARD_NO_PAD},
 };
+use keystead_client::documents::{RootTokenStatus, to_map};
 use keystead_raft::{Consensus as _, ProposeOutcome};
 use keystead_storage::Txn;
-use serde_json::{Map, Value, json};
+use serde_json::{Map, Value};
 use zeroize::Zeroizing;
 
 use super::share_quorum::{KeyHolders, ShareQuorum};
 use crate::{
     core::{node::GenerateRootRequest, root_token_writes},
-    logical::{ApiError, json, new_request_id},
+    logical::{ApiError, new_request_id},
     node::{VaultKeys, VaultNode, init::encryption_failed},
     seal::{PgpKey, SealConfig, parse_keys},
     secret::SecretString,
@@ -87,7 +88,7 @@ impl VaultNode {
         current.take_if(|generation| generation.quorum.term() != term);
         let (config, _) = self.current_seal_config(keys.root())?;
         match request {
-            GenerateRootRequest::Status => Ok(status(current.as_ref(), &config, has_token)),
+            GenerateRootRequest::Status => Ok(to_map(&status(current.as_ref(), &config, has_token))),
             GenerateRootRequest::Begin { otp, pgp_key } => {
                 let in_progress = || ApiError::invalid("root generation already in progress");
                 if current.is_some() {
@@ -112,9 +113,9 @@ impl VaultNode {
                 let started = &*current.insert(RootTokenGeneration { quorum, recipient });
                 let mut answer = status(Some(started), &config, true);
                 if let (true, Recipient::Otp(otp)) = (drawn, &started.recipient) {
-                    answer.insert("otp".to_owned(), otp.expose().into());
+                    answer.otp = otp.expose();
                 }
-                Ok(answer)
+                Ok(to_map(&answer))
             }
             GenerateRootRequest::Cancel { nonce } => {
                 if let Some(generation) = &*current {
@@ -128,18 +129,16 @@ impl VaultNode {
                 let generation =
                     current.as_mut().ok_or_else(|| ApiError::invalid("no root generation in progress"))?;
                 if !generation.quorum.add_share(&config, &key, &nonce, has_token)? {
-                    return Ok(status(Some(generation), &config, true));
+                    return Ok(to_map(&status(Some(generation), &config, true)));
                 }
-                let mut answer = status(Some(generation), &config, true);
+                let answer = status(Some(generation), &config, true);
                 generation.quorum.verify_shares(&config)?;
                 let encoded = self.root_token_for(&generation.recipient, &keys).await.inspect_err(|_| {
                     generation.quorum.forget_shares();
                 })?;
-                answer.insert("complete".to_owned(), true.into());
-                answer.insert("encoded_token".to_owned(), encoded.as_str().into());
-                answer.insert("encoded_root_token".to_owned(), encoded.into());
                 *current = None;
-                Ok(answer)
+                let (encoded_token, encoded_root_token) = (encoded.as_str(), encoded.as_str());
+                Ok(to_map(&RootTokenStatus { complete: true, encoded_token, encoded_root_token, ..answer }))
             }
         }
     }
@@ -172,19 +171,16 @@ fn status(
     generation: Option<&RootTokenGeneration>,
     config: &SealConfig,
     has_token: bool,
-) -> Map<String, Value> {
-    json::into_object(json!({
-        "nonce": generation.map(|it| it.quorum.nonce_for(has_token)).unwrap_or_default(),
-        "started": generation.is_some(),
-        "progress": generation.map_or(0, |it| it.quorum.progress()),
-        "required": KeyHolders::of(config).share_set(config).map_or(0, |set| set.threshold),
-        "complete": false,
-        "encoded_token": "",
-        "encoded_root_token": "",
-        "pgp_fingerprint": generation.map(|it| it.recipient.fingerprint()).unwrap_or_default(),
-        "otp": "",
-        "otp_length": TOKEN_LEN,
-    }))
+) -> RootTokenStatus<'static> {
+    RootTokenStatus {
+        nonce: generation.map(|it| it.quorum.nonce_for(has_token)).unwrap_or_default().to_owned(),
+        started: generation.is_some(),
+        progress: generation.map_or(0, |it| it.quorum.progress()),
+        required: KeyHolders::of(config).share_set(config).map_or(0, |set| set.threshold),
+        pgp_fingerprint: generation.map(|it| it.recipient.fingerprint()).unwrap_or_default(),
+        otp_length: TOKEN_LEN,
+        ..RootTokenStatus::default()
+    }
 }
 
 #[cfg(test)]

@@ -8,6 +8,7 @@
 
 use std::time::Duration;
 
+use keystead_client::documents::{RekeyResult, RekeyStatus, VerificationResult, VerificationStatus, to_map};
 use keystead_raft::{Consensus as _, ProposeOutcome};
 use keystead_storage::{Txn, Version, Write};
 use serde_json::{Map, Value, json};
@@ -18,7 +19,7 @@ use crate::{
         node::{RekeyRequest, RekeyTarget},
         sys::seal::share_backup::{self, ShareBackup},
     },
-    logical::{ApiError, json, new_request_id},
+    logical::{ApiError, new_request_id},
     node::{
         VaultKeys, VaultNode,
         init::{check_share_numbers, encode_shares},
@@ -211,8 +212,8 @@ impl VaultNode {
             Ok(made) => made,
             Err(error) => return (Err(error), false),
         };
-        let (out, answer) = match completed(rekey, &shares) {
-            Ok(done) => done,
+        let out = match encode_shares(&shares, &rekey.holders) {
+            Ok(out) => out,
             Err(error) => return (Err(error), false),
         };
         let (target, term) = (rekey.target, rekey.quorum.term());
@@ -225,7 +226,7 @@ impl VaultNode {
             };
             let done = self.apply_rekey(target, change, (version, kept), term).await;
             let over = done.is_ok();
-            return (done.map(|warning| with_warning(answer, warning)), over);
+            return (done.map(|warning| with_warning(completed(rekey, &out, None), warning)), over);
         }
         // Store the backup first, so that no shares are returned without it.
         if let Some(backup) = &backup
@@ -238,8 +239,7 @@ impl VaultNode {
             return (Err(ApiError::internal("creating shares", &"there are none")), false);
         };
         let quorum = ShareQuorum::new("rekey verification", key_holders, set, term);
-        let mut answer = answer;
-        answer.insert("verification_nonce".to_owned(), quorum.nonce().into());
+        let answer = completed(rekey, &out, Some(quorum.nonce()));
         tracing::info!(target = rekey.target.name(), "new shares were returned and must be verified");
         rekey.made = Some(UnverifiedShares { change, version, quorum, backup });
         (Ok(answer), false)
@@ -317,8 +317,7 @@ impl VaultNode {
         let Some(UnverifiedShares { change, version, quorum, backup }) = rekey.made.take() else {
             return (Err(not_verifying()), false);
         };
-        let answer = json!({ "nonce": quorum.nonce(), "complete": true });
-        let answer = json::into_object(answer);
+        let answer = to_map(&VerificationResult { nonce: quorum.nonce().to_owned(), complete: true });
         let done = match self.verified_backup(backup, rekey.target, keys) {
             Ok(kept) => self.apply_rekey(rekey.target, change, (version, kept), quorum.term()).await,
             Err(error) => Err(error),
@@ -465,11 +464,8 @@ fn verifying(current: &mut Option<Rekey>) -> Result<&mut Rekey, ApiError> {
     if rekey.made.is_some() { Ok(rekey) } else { Err(not_verifying()) }
 }
 
-fn fingerprints(rekey: &Rekey) -> Value {
-    match rekey.holders.is_empty() {
-        true => Value::Null,
-        false => rekey.holders.iter().map(PgpKey::fingerprint).collect(),
-    }
+fn fingerprints(rekey: &Rekey) -> Option<Vec<String>> {
+    (!rekey.holders.is_empty()).then(|| rekey.holders.iter().map(PgpKey::fingerprint).collect())
 }
 
 fn status(
@@ -478,48 +474,43 @@ fn status(
     target: RekeyTarget,
     has_token: bool,
 ) -> Map<String, Value> {
-    let status = json!({
-        "nonce": rekey.map(|rekey| rekey.quorum.nonce_for(has_token)).unwrap_or_default(),
-        "started": rekey.is_some(),
-        "t": rekey.map_or(0, |rekey| rekey.params.threshold),
-        "n": rekey.map_or(0, |rekey| rekey.params.shares),
-        "progress": rekey.map_or(0, |rekey| rekey.quorum.progress()),
-        "required": key_holders(target).share_set(config).map_or(0, |set| set.threshold),
-        "pgp_fingerprints": rekey.map_or(Value::Null, fingerprints),
-        "backup": rekey.is_some_and(|rekey| rekey.backup),
-        "verification_required": rekey.is_some_and(|rekey| rekey.verify),
-    });
-    let mut status = json::into_object(status);
-    if let Some(made) = rekey.and_then(|rekey| rekey.made.as_ref()) {
-        status.insert("verification_nonce".to_owned(), made.quorum.nonce_for(has_token).into());
-    }
-    status
+    let made = rekey.and_then(|rekey| rekey.made.as_ref());
+    to_map(&RekeyStatus {
+        nonce: rekey.map(|rekey| rekey.quorum.nonce_for(has_token)).unwrap_or_default().to_owned(),
+        started: rekey.is_some(),
+        threshold: rekey.map_or(0, |rekey| rekey.params.threshold),
+        shares: rekey.map_or(0, |rekey| rekey.params.shares),
+        progress: rekey.map_or(0, |rekey| rekey.quorum.progress()),
+        required: key_holders(target).share_set(config).map_or(0, |set| set.threshold),
+        pgp_fingerprints: rekey.and_then(fingerprints),
+        backup: rekey.is_some_and(|rekey| rekey.backup),
+        verification_required: rekey.is_some_and(|rekey| rekey.verify),
+        verification_nonce: made.map(|made| made.quorum.nonce_for(has_token).to_owned()),
+    })
 }
 
 fn verification(rekey: &Rekey, has_token: bool) -> Map<String, Value> {
     let quorum = rekey.made.as_ref().map(|made| &made.quorum);
-    json::into_object(json!({
-        "nonce": quorum.map(|quorum| quorum.nonce_for(has_token)).unwrap_or_default(),
-        "started": quorum.is_some(),
-        "t": rekey.params.threshold,
-        "n": rekey.params.shares,
-        "progress": quorum.map_or(0, ShareQuorum::progress),
-    }))
+    to_map(&VerificationStatus {
+        nonce: quorum.map(|quorum| quorum.nonce_for(has_token)).unwrap_or_default().to_owned(),
+        started: quorum.is_some(),
+        threshold: rekey.params.threshold,
+        shares: rekey.params.shares,
+        progress: quorum.map_or(0, ShareQuorum::progress),
+    })
 }
 
-fn completed(rekey: &Rekey, shares: &[Share]) -> Result<(EncodedShares, Map<String, Value>), ApiError> {
-    let out = encode_shares(shares, &rekey.holders)?;
-    let texts = |all: &[SecretString]| all.iter().map(SecretString::expose).collect::<Value>();
-    let answer = json!({
-        "nonce": rekey.quorum.nonce(),
-        "complete": true,
-        "keys": texts(&out.hex),
-        "keys_base64": texts(&out.base64),
-        "pgp_fingerprints": fingerprints(rekey),
-        "backup": rekey.backup,
-        "verification_required": rekey.verify,
-    });
-    Ok((out, json::into_object(answer)))
+fn completed(rekey: &Rekey, out: &EncodedShares, verification_nonce: Option<&str>) -> Map<String, Value> {
+    to_map(&RekeyResult {
+        nonce: rekey.quorum.nonce(),
+        complete: true,
+        keys: out.hex.iter().map(SecretString::expose).collect(),
+        keys_base64: out.base64.iter().map(SecretString::expose).collect(),
+        pgp_fingerprints: fingerprints(rekey),
+        backup: rekey.backup,
+        verification_required: rekey.verify,
+        verification_nonce,
+    })
 }
 
 fn with_warning(mut answer: Map<String, Value>, warning: Option<&str>) -> Map<String, Value> {

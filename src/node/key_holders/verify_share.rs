@@ -4,8 +4,9 @@
 //! So this needs no other share, does not unseal anything, and does not affect shares that others
 //! are entering.
 
+use keystead_client::documents::ShareFacts;
+
 use crate::{
-    core::node::ShareFacts,
     logical::ApiError,
     node::{VaultNode, unseal::progress},
     seal::{BREAK_GLASS_SEAL, SealConfig, Share, ShareRejection, ShareSet},
@@ -27,7 +28,8 @@ impl VaultNode {
                 Ok((kind, set)) => {
                     metrics::counter!("keystead_seal_shares_verified").increment(1);
                     let (shares, threshold, generation) = (set.shares, set.threshold, set.generation);
-                    return Ok(ShareFacts { kind, number: share.point.x, shares, threshold, generation });
+                    let (kind, number) = (kind.to_owned(), share.point.x);
+                    return Ok(ShareFacts { valid: true, kind, number, shares, threshold, generation });
                 }
                 Err(rejection) => {
                     rejected.get_or_insert(rejection);

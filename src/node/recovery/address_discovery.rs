@@ -7,7 +7,7 @@
 use std::{sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
-use serde_json::{Map, Value};
+use keystead_client::documents::NodeAddress;
 
 use crate::node::{JoinTarget, VaultNode, sleep_while_running};
 
@@ -48,13 +48,13 @@ impl VaultNode {
     /// Returns the cluster address and Raft id of this node, for members that lost its address.
     /// Handles `sys/storage/raft/bootstrap/address`. The response also has the random id of this
     /// process.
-    pub(in crate::node) fn own_address(&self) -> Map<String, Value> {
-        let mut answer = Map::from_iter([("process_id".to_owned(), self.process_id.as_str().into())]);
-        if let Some(replica) = self.replica() {
-            answer.insert("cluster_addr".to_owned(), self.settings.cluster_addr.as_str().into());
-            answer.insert("raft_id".to_owned(), format!("{:016x}", replica.raft_id()).into());
+    pub(in crate::node) fn own_address(&self) -> NodeAddress {
+        let replica = self.replica();
+        NodeAddress {
+            cluster_addr: replica.as_ref().map(|_| self.settings.cluster_addr.clone()),
+            process_id: self.process_id.clone(),
+            raft_id: replica.map(|replica| format!("{:016x}", replica.raft_id())),
         }
-        answer
     }
 
     /// Returns the addresses in `retry_join` at which a node answers that belongs to no cluster.
@@ -71,12 +71,11 @@ impl VaultNode {
 }
 
 async fn address_if_empty(target: &JoinTarget) -> Option<String> {
-    let body: Value = target.request_json("GET", PATH, None, TIMEOUT / 2).await?;
-    body.get("raft_id").is_none().then(|| target.address.trim_end_matches('/').to_owned())
+    let node: NodeAddress = target.request_json("GET", PATH, None, TIMEOUT / 2).await?;
+    node.raft_id.is_none().then(|| target.address.trim_end_matches('/').to_owned())
 }
 
 async fn address_of(target: &JoinTarget) -> Option<(u64, String)> {
-    let body: Value = target.request_json("GET", PATH, None, TIMEOUT).await?;
-    let raft_id = u64::from_str_radix(body.get("raft_id")?.as_str()?, 16).ok()?;
-    Some((raft_id, body.get("cluster_addr")?.as_str()?.to_owned()))
+    let node: NodeAddress = target.request_json("GET", PATH, None, TIMEOUT).await?;
+    Some((u64::from_str_radix(&node.raft_id?, 16).ok()?, node.cluster_addr?))
 }

@@ -18,21 +18,23 @@
 
 use std::{
     collections::HashSet,
+    fmt,
     sync::Arc,
     time::{Duration, Instant},
 };
 
-use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
 use bytes::Bytes;
 use futures_util::future::join_all;
+use keystead_client::documents::to_map;
 use keystead_limits::LogRateLimiter;
 use keystead_raft::{Directory, ProbeResult};
+use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use crate::{
     barrier::Mac,
-    logical::{ApiError, json, uuid},
-    node::{JoinTarget, VaultKeys, VaultNode, sleep_while_running},
+    logical::{ApiError, uuid},
+    node::{JoinTarget, VaultKeys, VaultNode, join::messages::base64_bytes, sleep_while_running},
     secret::random_array,
 };
 
@@ -49,12 +51,73 @@ const EPOCH_PATH: &str = "/v1/sys/storage/raft/bootstrap/epoch";
 /// Maximum number of ancestors in a message.
 const MAX_ANCESTORS: usize = 1024;
 
-/// A cluster and the clusters that it descends from.
-#[derive(Debug, Clone, PartialEq, Eq)]
-struct Lineage {
-    cluster_id: [u8; 16],
+/// The id of a cluster. Messages and the log show it as a UUID.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+#[serde(try_from = "String")]
+struct Id([u8; 16]);
+
+impl fmt::Display for Id {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&uuid::format(&self.0))
+    }
+}
+
+impl Serialize for Id {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(self)
+    }
+}
+
+impl TryFrom<String> for Id {
+    type Error = hex::FromHexError;
+
+    fn try_from(text: String) -> Result<Self, Self::Error> {
+        hex::FromHex::from_hex(text.replace('-', "")).map(Self)
+    }
+}
+
+/// A cluster and the clusters that it descends from. Each message of this module has these fields.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Lineage {
+    cluster_id: Id,
     epoch: u64,
-    ancestors: Vec<[u8; 16]>,
+    ancestors: Vec<Id>,
+}
+
+/// The response to an empty request.
+#[derive(Serialize, Deserialize)]
+struct Offer {
+    #[serde(flatten)]
+    lineage: Lineage,
+    #[serde(with = "base64_bytes")]
+    challenge: [u8; 32],
+    process_id: String,
+}
+
+/// A lineage with its MAC. It is a part of a claim, and the response to one.
+#[derive(Serialize, Deserialize)]
+struct SignedLineage {
+    #[serde(flatten)]
+    lineage: Lineage,
+    #[serde(with = "base64_bytes")]
+    mac: Vec<u8>,
+}
+
+/// The request with which a node of another cluster answers an offer.
+#[derive(Serialize, Deserialize)]
+struct SignedClaim {
+    #[serde(flatten)]
+    signed: SignedLineage,
+    #[serde(with = "base64_bytes")]
+    challenge: [u8; 32],
+    process_id: String,
+    /// The challenge for the response.
+    #[serde(with = "base64_bytes")]
+    nonce: [u8; 32],
+    /// The address that the sender has called.
+    address: Option<String>,
+    #[serde(default, with = "base64_bytes")]
+    address_mac: Vec<u8>,
 }
 
 /// Relation of another cluster to this one.
@@ -73,11 +136,15 @@ enum Relation {
 impl Lineage {
     fn of(directory: &Directory) -> Self {
         let Directory { cluster_id, epoch, ancestors, .. } = directory;
-        Self { cluster_id: *cluster_id, epoch: *epoch, ancestors: ancestors.clone() }
+        Self {
+            cluster_id: Id(*cluster_id),
+            epoch: *epoch,
+            ancestors: ancestors.iter().copied().map(Id).collect(),
+        }
     }
 
     fn relation(&self, theirs: &Self) -> Relation {
-        let from = |ancestors: &[[u8; 16]], of: &[u8; 16]| ancestors.contains(of);
+        let from = |ancestors: &[Id], of: &Id| ancestors.contains(of);
         if theirs.cluster_id == self.cluster_id || from(&self.ancestors, &theirs.cluster_id) {
             Relation::SameOrOlder
         } else if from(&theirs.ancestors, &self.cluster_id) {
@@ -89,25 +156,9 @@ impl Lineage {
         }
     }
 
-    fn document(&self) -> Map<String, Value> {
-        let ancestors: Vec<_> = self.ancestors.iter().map(uuid::format).collect();
-        json::object([
-            ("cluster_id", Value::from(uuid::format(&self.cluster_id))),
-            ("epoch", Value::from(self.epoch)),
-            ("ancestors", Value::from(ancestors)),
-        ])
-    }
-
-    /// Parses the result of [`document`](Self::document). `None` if it is malformed.
-    fn read(document: &Map<String, Value>) -> Option<Self> {
-        let id =
-            |value: &Value| <[u8; 16]>::try_from(hex::decode(value.as_str()?.replace('-', "")).ok()?).ok();
-        let ancestors = document.get("ancestors")?.as_array().filter(|all| all.len() <= MAX_ANCESTORS)?;
-        Some(Self {
-            cluster_id: id(document.get("cluster_id")?)?,
-            epoch: document.get("epoch")?.as_u64()?,
-            ancestors: ancestors.iter().map(id).collect::<Option<_>>()?,
-        })
+    /// Whether this cluster was recovered from the one with this UUID.
+    pub fn descends_from(&self, cluster_id: &str) -> bool {
+        self.ancestors.iter().any(|id| id.to_string() == cluster_id)
     }
 }
 
@@ -126,7 +177,8 @@ impl Exchange<'_> {
     fn mac(&self, tag: &str, lineage: &Lineage, keys: &VaultKeys) -> Mac {
         let Lineage { cluster_id, epoch, ancestors } = lineage;
         let (sender, receiver) = (self.sender.as_bytes(), self.receiver.as_bytes());
-        let parts = [self.challenge, sender, receiver, cluster_id, &epoch.to_be_bytes(), &ancestors.concat()];
+        let ancestors: Vec<u8> = ancestors.iter().flat_map(|id| id.0).collect();
+        let parts = [self.challenge, sender, receiver, &cluster_id.0, &epoch.to_be_bytes(), &ancestors];
         keys.cluster_message_mac(tag, &parts)
     }
 
@@ -136,31 +188,23 @@ impl Exchange<'_> {
         keys.cluster_message_mac(ADDRESS_TAG, &parts)
     }
 
-    /// Returns the address to which a claim was sent. `None` if it is missing or its MAC is wrong.
-    fn verified_address(&self, claim: &Map<String, Value>, keys: &VaultKeys) -> Option<String> {
-        let (address, mac) = (claim.get("address")?.as_str()?, bytes(claim, "address_mac")?);
-        self.address_mac(address, keys).verify(&mac).then(|| address.to_owned())
-    }
-
     /// Returns the lineage with its MAC.
-    fn sign(&self, tag: &str, lineage: &Lineage, keys: &VaultKeys) -> Map<String, Value> {
-        let mut signed = lineage.document();
-        signed.insert("mac".to_owned(), BASE64.encode(self.mac(tag, lineage, keys).finish()).into());
-        signed
+    fn sign(&self, tag: &str, lineage: &Lineage, keys: &VaultKeys) -> SignedLineage {
+        SignedLineage { lineage: lineage.clone(), mac: self.mac(tag, lineage, keys).finish().to_vec() }
     }
 
-    /// Returns the lineage in a message. `None` if its MAC is wrong.
-    fn verified(&self, tag: &str, message: &Map<String, Value>, keys: &VaultKeys) -> Option<Lineage> {
-        let lineage = Lineage::read(message)?;
-        let mac = bytes(message, "mac")?;
-        self.mac(tag, &lineage, keys).verify(&mac).then_some(lineage)
+    /// Returns the lineage in a message. `None` if it is too long or its MAC is wrong.
+    fn verified(&self, tag: &str, message: &SignedLineage, keys: &VaultKeys) -> Option<Lineage> {
+        let SignedLineage { lineage, mac } = message;
+        (lineage.ancestors.len() <= MAX_ANCESTORS && self.mac(tag, lineage, keys).verify(mac))
+            .then(|| lineage.clone())
     }
 }
 
 /// A verified message of another cluster.
 struct Claim {
     lineage: Lineage,
-    /// The address that the sender has called. `None` if it is missing or its MAC is wrong.
+    /// The address that the sender has called. `None` if its MAC is wrong.
     address: Option<String>,
 }
 
@@ -184,7 +228,7 @@ impl VaultNode {
                         tracing::error!(
                             address,
                             theirs,
-                            own = this.lineage().map(|own| uuid::format(&own.cluster_id)),
+                            own = this.lineage().map(|own| own.cluster_id.to_string()),
                             "the node at a retry_join address belongs to another cluster; to join that one, stop this node, move its data directory away and start it again; otherwise correct retry_join"
                         );
                     }
@@ -211,18 +255,17 @@ impl VaultNode {
         let Some(own) = self.lineage() else { return Vec::new() };
         let asked = self.settings.retry_join.iter().map(|target| async {
             // Only unsealed nodes respond.
-            let document =
-                target.request_json::<Map<String, Value>>("GET", EPOCH_PATH, None, TIMEOUT).await?;
-            let theirs = Lineage::read(&document)?.cluster_id;
+            let offer: Offer = target.request_json("GET", EPOCH_PATH, None, TIMEOUT).await?;
+            let theirs = offer.lineage.cluster_id;
             if theirs == own.cluster_id {
                 return None;
             }
             if let Some(keys) = keys
-                && let Some(proven) = self.exchange_lineages(target, &document, &own, keys).await
+                && let Some(proven) = self.exchange_lineages(target, &offer, &own, keys).await
             {
                 self.fence_if_replaced(&own, &proven, &target.address);
             }
-            Some((target.address.clone(), uuid::format(&theirs)))
+            Some((target.address.clone(), theirs.to_string()))
         });
         join_all(asked).await.into_iter().flatten().collect()
     }
@@ -231,21 +274,21 @@ impl VaultNode {
     async fn exchange_lineages(
         &self,
         target: &JoinTarget,
-        document: &Map<String, Value>,
+        offer: &Offer,
         own: &Lineage,
         keys: &VaultKeys,
     ) -> Option<Lineage> {
-        let (theirs, receiver) = (bytes(document, "challenge")?, document.get("process_id")?.as_str()?);
-        let nonce: [u8; 32] = random_array();
-        let claim = Exchange { challenge: &theirs, sender: &self.process_id, receiver };
-        let mut body = claim.sign(CLAIM_TAG, own, keys);
-        body.insert("challenge".to_owned(), BASE64.encode(&theirs).into());
-        body.insert("process_id".to_owned(), self.process_id.as_str().into());
-        body.insert("nonce".to_owned(), BASE64.encode(nonce).into());
-        body.insert("address".to_owned(), target.address.as_str().into());
-        let address_mac = claim.address_mac(&target.address, keys).finish();
-        body.insert("address_mac".to_owned(), BASE64.encode(address_mac).into());
-        let body = Bytes::from(Value::Object(body).to_string());
+        let (receiver, nonce) = (offer.process_id.as_str(), random_array());
+        let exchange = Exchange { challenge: &offer.challenge, sender: &self.process_id, receiver };
+        let claim = SignedClaim {
+            signed: exchange.sign(CLAIM_TAG, own, keys),
+            challenge: offer.challenge,
+            process_id: self.process_id.clone(),
+            nonce,
+            address: Some(target.address.clone()),
+            address_mac: exchange.address_mac(&target.address, keys).finish().to_vec(),
+        };
+        let body = Bytes::from(Value::Object(to_map(&claim)).to_string());
         let answer = target.request_json("PUT", EPOCH_PATH, Some(body), TIMEOUT).await?;
         let expected = Exchange { challenge: &nonce, sender: receiver, receiver: &self.process_id };
         expected.verified(ANSWER_TAG, &answer, keys)
@@ -253,11 +296,11 @@ impl VaultNode {
 
     fn lineage(&self) -> Option<Lineage> {
         let lineage = Lineage::of(&self.replica()?.directory());
-        (lineage.cluster_id != [0; 16]).then_some(lineage)
+        (lineage.cluster_id != Id([0; 16])).then_some(lineage)
     }
 
     fn fence_if_replaced(&self, own: &Lineage, theirs: &Lineage, address: &str) {
-        let (own_id, theirs_id) = (uuid::format(&own.cluster_id), uuid::format(&theirs.cluster_id));
+        let (own_id, theirs_id) = (own.cluster_id, theirs.cluster_id);
         let reason = match own.relation(theirs) {
             Relation::SameOrOlder | Relation::Unrelated => return,
             Relation::Descendant => format!(
@@ -283,11 +326,8 @@ impl VaultNode {
         let keys = self.keys.current().ok_or(ApiError::Sealed)?;
         let own = self.lineage().ok_or(ApiError::Sealed)?;
         if body.is_empty() {
-            let mut document = own.document();
             let challenge = self.recovery.challenges.issue(Instant::now());
-            document.insert("challenge".to_owned(), BASE64.encode(challenge).into());
-            document.insert("process_id".to_owned(), self.process_id.as_str().into());
-            return Ok(document);
+            return Ok(to_map(&Offer { lineage: own, challenge, process_id: self.process_id.clone() }));
         }
         let Some((claim, answer)) = self.verify_claim(body, &own, &keys) else {
             metrics::counter!("keystead_epoch_false_claims").increment(1);
@@ -300,7 +340,7 @@ impl VaultNode {
         {
             tokio::spawn(async move { node.fence_unless_all_members_answer(&own, &claim).await });
         }
-        Ok(answer)
+        Ok(to_map(&answer))
     }
 
     /// Whether the configuration of this node names `address`, as `api_addr` or in `retry_join`.
@@ -325,7 +365,7 @@ impl VaultNode {
         static LOG_LIMIT: LogRateLimiter = LogRateLimiter::new();
         if let Some(times) = LOG_LIMIT.check() {
             tracing::error!(
-                theirs = uuid::format(&claim.lineage.cluster_id),
+                theirs = claim.lineage.cluster_id.to_string(),
                 through = claim.address,
                 times,
                 "a recovered copy of this cluster is running. This node continues to serve, because all its members answer and the message came through an unknown address. Stop the copy; for tests, recover with -new-cluster"
@@ -340,26 +380,23 @@ impl VaultNode {
         body: &Map<String, Value>,
         own: &Lineage,
         keys: &VaultKeys,
-    ) -> Option<(Claim, Map<String, Value>)> {
-        let sender = body.get("process_id")?.as_str()?;
-        let challenge: [u8; 32] = bytes(body, "challenge")?.try_into().ok()?;
-        let nonce: [u8; 32] = bytes(body, "nonce")?.try_into().ok()?;
+    ) -> Option<(Claim, SignedLineage)> {
+        let SignedClaim { signed, challenge, process_id, nonce, address, address_mac } =
+            SignedClaim::deserialize(body).ok()?;
+        let sender = process_id.as_str();
         let now = Instant::now();
         let claim = Exchange { challenge: &challenge, sender, receiver: &self.process_id };
         let theirs = self
             .recovery
             .challenges
             .is_valid(&challenge, now)
-            .then(|| claim.verified(CLAIM_TAG, body, keys))??;
+            .then(|| claim.verified(CLAIM_TAG, &signed, keys))??;
         let answer = Exchange { challenge: &nonce, sender: &self.process_id, receiver: sender };
         let answer = answer.sign(ANSWER_TAG, own, keys);
-        let claim = Claim { lineage: theirs, address: claim.verified_address(body, keys) };
+        let address = address.filter(|address| claim.address_mac(address, keys).verify(&address_mac));
+        let claim = Claim { lineage: theirs, address };
         self.recovery.challenges.use_up(&challenge, now).then_some((claim, answer))
     }
-}
-
-fn bytes(message: &Map<String, Value>, name: &str) -> Option<Vec<u8>> {
-    BASE64.decode(message.get(name)?.as_str()?).ok()
 }
 
 #[cfg(test)]
@@ -374,9 +411,9 @@ mod tests {
     #[test]
     fn only_a_descendant_replaces_a_cluster() {
         let lineage = |id: u8, epoch, ancestors: &[u8]| Lineage {
-            cluster_id: [id; 16],
+            cluster_id: Id([id; 16]),
             epoch,
-            ancestors: ancestors.iter().map(|id| [*id; 16]).collect(),
+            ancestors: ancestors.iter().map(|id| Id([*id; 16])).collect(),
         };
         let old = lineage(1, 1, &[]);
         let recovered = lineage(2, 2, &[1]);
@@ -403,7 +440,7 @@ mod tests {
         let made = init(&InitParams { shares: 1, threshold: 1, now_ms: 1 }).unwrap();
         let cluster = ClusterName { id: String::new(), name: String::new() };
         let keys = VaultKeys::new(&made.seal_config, made.root_key, Keyring::generate(0), &cluster);
-        let lineage = Lineage { cluster_id: [2; 16], epoch: 2, ancestors: vec![[1; 16]] };
+        let lineage = Lineage { cluster_id: Id([2; 16]), epoch: 2, ancestors: vec![Id([1; 16])] };
         let exchange = Exchange { challenge: &[7; 32], sender: "a", receiver: "b" };
         let claim = exchange.sign(CLAIM_TAG, &lineage, &keys);
         assert_eq!(exchange.verified(CLAIM_TAG, &claim, &keys), Some(lineage));
@@ -415,8 +452,9 @@ mod tests {
         ] {
             assert_eq!(other.verified(tag, &claim, &keys), None);
         }
-        let mut changed = claim.clone();
-        changed["epoch"] = 3.into();
+        let mut changed = SignedLineage::deserialize(&to_map(&claim)).unwrap();
+        assert!(exchange.verified(CLAIM_TAG, &changed, &keys).is_some());
+        changed.lineage.epoch = 3;
         assert_eq!(exchange.verified(CLAIM_TAG, &changed, &keys), None);
     }
 }

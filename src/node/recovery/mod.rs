@@ -4,7 +4,7 @@
 //! members of the old one. `address_discovery` finds members at new addresses.
 
 pub(super) mod address_discovery;
-mod foreign_cluster;
+pub(super) mod foreign_cluster;
 mod post_recovery;
 
 use std::{

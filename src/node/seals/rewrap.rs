@@ -6,10 +6,10 @@
 use std::{sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
+use keystead_client::documents::{SealWrap, WrapState};
 use keystead_raft::Consensus as _;
 
 use crate::{
-    core::node::{SealWrap, WrapState},
     logical::ApiError,
     node::VaultNode,
     seal::{AutoSeal, AutoUnsealError, SealConfig, SealEntry, SealError},

@@ -6,11 +6,12 @@
 
 use std::time::{Duration, Instant};
 
+use keystead_client::documents::{ClusterUnseal, SealState, UnsealCandidate};
 use keystead_raft::{Consensus as _, MemberProbe, Peer, ProbeResult, Replica};
 use subtle::ConstantTimeEq as _;
 
 use crate::{
-    core::node::{ClusterUnseal, MemberSealState, Node as _, UnsealCandidate},
+    core::node::Node as _,
     logical::{ApiError, uuid},
     node::{VaultNode, keys::rotation},
     state::records,
@@ -182,13 +183,13 @@ async fn unseal_candidate(
     let mut row = candidate_row(candidate);
     match opened {
         Ok(()) => {
-            tracing::info!(member = member.node_id, address = row.cluster_addr, "a member was unsealed");
-            row.state = MemberSealState::Unsealed;
+            tracing::info!(member = member.node_id, address = row.cluster_address, "a member was unsealed");
+            row.state = SealState::Unsealed;
         }
         Err(why) => {
             tracing::warn!(
                 member = member.node_id,
-                address = row.cluster_addr,
+                address = row.cluster_address,
                 why,
                 "a member was not unsealed"
             );
@@ -201,18 +202,19 @@ async fn unseal_candidate(
 fn candidate_row(candidate: &MemberProbe) -> UnsealCandidate {
     let member = &candidate.member;
     let (state, cluster_addr, why) = match &candidate.result {
-        ProbeResult::Unsealed => (MemberSealState::Unsealed, &member.cluster_addr, String::new()),
-        ProbeResult::Sealed { cluster_addr, .. } => (MemberSealState::Sealed, cluster_addr, String::new()),
+        ProbeResult::Unsealed => (SealState::Unsealed, &member.cluster_addr, String::new()),
+        ProbeResult::Sealed { cluster_addr, .. } => (SealState::Sealed, cluster_addr, String::new()),
         ProbeResult::Unreachable(why) | ProbeResult::Refused(why) => {
-            (MemberSealState::Unfit, &member.cluster_addr, why.clone())
+            (SealState::Unfit, &member.cluster_addr, why.clone())
         }
     };
     UnsealCandidate {
         node_id: member.node_id.clone(),
-        cluster_addr: cluster_addr.clone(),
-        listed_addr: member.cluster_addr.clone(),
+        cluster_address: cluster_addr.clone(),
+        listed_address: member.cluster_addr.clone(),
         fingerprint: hex::encode(member.key.spki_sha256),
         state,
         why,
+        ..UnsealCandidate::default()
     }
 }

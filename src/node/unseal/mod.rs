@@ -15,6 +15,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use keystead_client::documents::SealStatus;
 use keystead_limits::LogRateLimiter;
 use keystead_raft::{Application, Consensus as _, Replica};
 use keystead_storage::{StorageError, Version};
@@ -28,7 +29,7 @@ use super::{
 };
 use crate::{
     barrier::Keyring,
-    core::node::{Node as _, ResetRequest, SealStatus, UnsealRequest},
+    core::node::{Node as _, ResetRequest, UnsealRequest},
     logical::{ApiError, uuid},
     seal::{SealConfig, Share, ShareRejection},
     secret::RootKey,

@@ -427,7 +427,8 @@ async fn a_flood_of_join_requests_disturbs_no_client() {
     let crowd = node.client().without_token().with_source_address(CROWD);
     let ask = json!({ "server_id": "flood" });
     let bogus = json!({ "server_id": "flood", "challenge": "AAAA".repeat(10) + "AAA=", "csr": "AAAA",
-        "mac": "AAAA", "raft_id": "00", "cluster_addr": "127.0.0.2:1", "api_addr": "http://127.0.0.2" });
+        "mac": "AAAA", "raft_id": "00", "cluster_addr": "127.0.0.2:1", "api_addr": "http://127.0.0.2",
+        "certificate": "", "feature_level": 4, "oldest_level": 4 });
     for _ in 0..200 {
         crowd.call("PUT", CHALLENGE, Some(&ask)).await.unwrap().ok().unwrap();
     }

@@ -1,9 +1,10 @@
 //! `sys/storage/raft/keys`: the TLS keys of the cluster port and their rotation.
 
-use keystead_raft::{ClusterTlsKeys, KeyRotation, MemberKey};
+use keystead_client::documents::{AuthorityStatus, ClusterKeyStatus, MemberKeyStatus, to_map};
+use keystead_raft::{ClusterTlsKeys, KeyRotation};
 use schemars::JsonSchema;
 use serde::Deserialize;
-use serde_json::{Map, Value, json};
+use serde_json::{Map, Value};
 use sha2::{Digest as _, Sha256};
 
 use crate::{
@@ -93,35 +94,27 @@ fn rotation_data(rotation: &KeyRotation) -> Map<String, Value> {
 
 fn keys_data(keys: &ClusterTlsKeys, now_ms: u64) -> Map<String, Value> {
     let age_s = |since_ms: u64| now_ms.saturating_sub(since_ms) / 1_000;
-    let authorities: Vec<Value> = keys
-        .authorities
-        .iter()
-        .map(|ca| {
-            json!({
-                "age": age_s(ca.since_ms),
-                "fingerprint": hex::encode(Sha256::digest(&ca.cert_der)),
-                "since": rfc3339(ca.since_ms),
-            })
-        })
-        .collect();
-    let server = |member: &MemberKey| {
-        let next = member.next_key.map(|next| hex::encode(next.spki_sha256));
-        json!({
-            "age": age_s(member.key.since_ms),
-            "fingerprint": hex::encode(member.key.spki_sha256),
-            "next_fingerprint": next.unwrap_or_default(),
-            "node_id": member.node_id,
-            "since": rfc3339(member.key.since_ms),
-            "state": if member.due { "changing" } else { "current" },
-            "waits_for": member.waits_for,
-        })
-    };
-    let servers: Vec<Value> = keys.members.iter().map(server).collect();
-    json::object([("authorities", authorities.into()), ("servers", servers.into())])
+    let authorities = keys.authorities.iter().map(|ca| AuthorityStatus {
+        fingerprint: hex::encode(Sha256::digest(&ca.cert_der)),
+        since: rfc3339(ca.since_ms),
+        age: age_s(ca.since_ms),
+    });
+    let servers = keys.members.iter().map(|member| MemberKeyStatus {
+        node_id: member.node_id.clone(),
+        fingerprint: hex::encode(member.key.spki_sha256),
+        next_fingerprint: member.next_key.map(|next| hex::encode(next.spki_sha256)).unwrap_or_default(),
+        since: rfc3339(member.key.since_ms),
+        age: age_s(member.key.since_ms),
+        state: if member.due { "changing" } else { "current" }.to_owned(),
+        waits_for: member.waits_for.clone(),
+    });
+    to_map(&ClusterKeyStatus { authorities: authorities.collect(), servers: servers.collect() })
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     #[test]

@@ -1,11 +1,13 @@
 //! `sys/storage/raft/*`, `sys/step-down` and `sys/ha/safe-to-stop`: the members of the cluster.
 
-use std::time::Duration;
-
-use keystead_raft::{AutopilotConfig, AutopilotState, MembershipError, ServerState};
+use keystead_client::documents::{
+    AutopilotServer, AutopilotSettings, AutopilotStatus, MemberComparison, MemberDigest, RaftConfiguration,
+    RaftServers, SafeToStop, to_map,
+};
+use keystead_raft::{AutopilotConfig, AutopilotState, MembershipError, ServerState, StopSafety};
 use schemars::JsonSchema;
 use serde::Deserialize;
-use serde_json::{Map, Value, json};
+use serde_json::{Map, Value};
 
 use crate::{
     core::{
@@ -18,7 +20,6 @@ use crate::{
         Operation::{Read, Update},
         Request, ResponseBody,
         fields::{AnyFields, NoFields, Seconds},
-        json,
         time::{go_duration, go_duration_exact, rfc3339},
     },
     state::Transaction,
@@ -79,7 +80,7 @@ pub(super) struct NodeFields {
 }
 
 async fn challenge(call: NodeCall<'_>, _: AnyFields) -> HandlerResult {
-    call.core.node.raft_challenge(call.request.data.clone()).await.map(ResponseBody::data)
+    call.core.node.raft_challenge().await.map(ResponseBody::data)
 }
 
 async fn answer(call: NodeCall<'_>, _: AnyFields) -> HandlerResult {
@@ -132,35 +133,8 @@ fn raft_configuration(call: &Call<'_>, _: NoFields, _: &mut Transaction) -> Hand
     if call.core.settings.storage_type != RAFT {
         return Err(ApiError::invalid("raft storage is not in use"));
     }
-    let servers: Vec<Value> = call
-        .core
-        .node
-        .raft_configuration()?
-        .into_iter()
-        .map(|server| {
-            let mut fields = json!({
-                "address": server.address,
-                "leader": server.leader,
-                "node_id": server.node_id,
-                "protocol_version": "3",
-                "voter": server.voter,
-            });
-            if let Some(silent) = server.since_contact {
-                fields["silent_for"] =
-                    go_duration(i64::try_from(silent.as_secs()).unwrap_or(i64::MAX)).into();
-            }
-            if let Some(round_trip) = server.round_trip {
-                fields["round_trip"] = round_trip_text(round_trip).into();
-            }
-            fields
-        })
-        .collect();
-    Ok(ResponseBody::data(json::object([("config", json!({ "index": 0, "servers": servers }))])))
-}
-
-/// Formats a round trip as a duration of Go, in milliseconds with one decimal place.
-pub(super) fn round_trip_text(round_trip: Duration) -> String {
-    format!("{:.1}ms", round_trip.as_secs_f64() * 1_000.0)
+    let config = RaftServers { index: 0, servers: call.core.node.raft_configuration()? };
+    Ok(ResponseBody::data(to_map(&RaftConfiguration { config })))
 }
 
 /// Compares the states of all members.
@@ -168,7 +142,7 @@ async fn verify_members(call: NodeCall<'_>, fields: VerifyFields) -> HandlerResu
     let scrub = fields.scrub;
     let verified = call.core.node.verify_members(scrub).await?;
     let agreed = verified.agreed();
-    let servers: Vec<Value> = verified
+    let servers: Vec<_> = verified
         .members
         .iter()
         .map(|member| {
@@ -177,20 +151,14 @@ async fn verify_members(call: NodeCall<'_>, fields: VerifyFields) -> HandlerResu
                 Err(error) => (String::new(), error.clone()),
             };
             let agrees = member.digest.as_ref().ok() == agreed.as_ref() && agreed.is_some();
-            json!({ "node_id": member.node_id, "digest": digest, "agrees": agrees, "error": error })
+            MemberDigest { node_id: member.node_id.clone(), digest, agrees, error }
         })
         .collect();
-    let agree = servers.iter().all(|server| server["agrees"] == true);
+    let agree = servers.iter().all(|server| server.agrees);
     let differ = verified.differs();
     tracing::info!(index = verified.index, scrub, agree, differ, "the states of all members were compared");
-    let data = json!({
-        "index": verified.index,
-        "agree": agree,
-        "majority": agreed.is_some(),
-        "scrubbed": scrub,
-        "servers": servers,
-    });
-    Ok(ResponseBody::data(json::into_object(data)))
+    let (index, majority) = (verified.index, agreed.is_some());
+    Ok(ResponseBody::data(to_map(&MemberComparison { index, agree, majority, scrubbed: scrub, servers })))
 }
 
 /// Tells whether a member may be stopped, from a fresh response of each member.
@@ -199,14 +167,14 @@ async fn safe_to_stop(call: NodeCall<'_>, fields: NodeFields) -> HandlerResult {
     let safety = safety.ok_or_else(|| {
         ApiError::invalid("no member has this node id; sys/storage/raft/configuration lists them")
     })?;
-    let data = json!({
-        "leader": safety.leads,
-        "node_id": safety.node_id,
-        "reasons": safety.reasons,
-        "safe": safety.reasons.is_empty(),
-        "warnings": safety.warnings,
-    });
-    Ok(ResponseBody::data(json::into_object(data)))
+    let StopSafety { node_id, leads, reasons, warnings } = safety;
+    Ok(ResponseBody::data(to_map(&SafeToStop {
+        node_id,
+        leader: leads,
+        safe: reasons.is_empty(),
+        reasons,
+        warnings,
+    })))
 }
 
 impl Core {
@@ -288,61 +256,55 @@ fn seconds(ms: u64) -> String {
 }
 
 fn config_data(config: &AutopilotConfig) -> Map<String, Value> {
-    json::into_object(json!({
-        "cleanup_dead_servers": config.cleanup_dead_servers,
-        "dead_server_last_contact_threshold": seconds(config.dead_server_threshold_ms),
-        "disable_upgrade_migration": false,
-        "last_contact_threshold": seconds(config.last_contact_threshold_ms),
-        "max_trailing_logs": config.max_trailing_logs,
-        "min_quorum": config.min_quorum,
-        "server_stabilization_time": seconds(config.server_stabilization_ms),
-    }))
+    to_map(&AutopilotSettings {
+        cleanup_dead_servers: config.cleanup_dead_servers,
+        dead_server_last_contact_threshold: seconds(config.dead_server_threshold_ms),
+        disable_upgrade_migration: false,
+        last_contact_threshold: seconds(config.last_contact_threshold_ms),
+        max_trailing_logs: config.max_trailing_logs,
+        min_quorum: config.min_quorum,
+        server_stabilization_time: seconds(config.server_stabilization_ms),
+    })
 }
 
 fn state_data(state: &AutopilotState) -> Map<String, Value> {
-    let named = |fits: fn(&ServerState) -> bool| -> Vec<&str> {
-        let fitting = state.servers.iter().filter(|server| fits(server));
-        fitting.map(|server| server.node_id.as_str()).collect()
+    let named = |fits: fn(&ServerState) -> bool| -> Vec<String> {
+        state.servers.iter().filter(|server| fits(server)).map(|server| server.node_id.clone()).collect()
     };
-    let mut data = Map::new();
-    data.insert("failure_tolerance".to_owned(), state.failure_tolerance.into());
-    data.insert("healthy".to_owned(), state.healthy.into());
-    data.insert("leader".to_owned(), named(|server| server.leader).concat().into());
-    data.insert("optimistic_failure_tolerance".to_owned(), state.failure_tolerance.into());
-    let servers = state.servers.iter().map(|server| (server.node_id.clone(), server_data(server)));
-    data.insert("servers".to_owned(), Value::Object(servers.collect()));
-    data.insert("voters".to_owned(), named(|server| server.voter).into());
-    let others = named(|server| !server.voter);
-    if !others.is_empty() {
-        data.insert("non_voters".to_owned(), others.into());
-    }
-    data
+    to_map(&AutopilotStatus {
+        healthy: state.healthy,
+        failure_tolerance: state.failure_tolerance,
+        optimistic_failure_tolerance: Some(state.failure_tolerance),
+        leader: named(|server| server.leader).concat(),
+        voters: named(|server| server.voter),
+        non_voters: Some(named(|server| !server.voter)).filter(|names| !names.is_empty()),
+        servers: state.servers.iter().map(|server| (server.node_id.clone(), server_data(server))).collect(),
+    })
 }
 
-fn server_data(server: &ServerState) -> Value {
-    let status = match (server.leader, server.voter) {
-        (true, _) => "leader",
-        (false, true) => "voter",
-        (false, false) => "non-voter",
-    };
-    json!({
-        "address": server.address,
-        "healthy": server.is_healthy(),
-        "id": server.node_id,
-        "last_contact": go_duration_exact(server.last_contact),
-        "last_index": server.last_index,
-        "last_term": server.last_term,
-        "name": server.node_id,
-        "node_status": if server.answers { "alive" } else { "failed" },
-        "node_type": if server.voter { "voter" } else { "non-voter" },
-        "stable_since": rfc3339(server.stable_since_ms),
-        "status": status,
-        "version": server.version,
-    })
+fn server_data(server: &ServerState) -> AutopilotServer {
+    let node_type = if server.voter { "voter" } else { "non-voter" };
+    AutopilotServer {
+        id: server.node_id.clone(),
+        name: server.node_id.clone(),
+        address: server.address.clone(),
+        status: if server.leader { "leader" } else { node_type }.to_owned(),
+        node_status: if server.answers { "alive" } else { "failed" }.to_owned(),
+        node_type: Some(node_type.to_owned()),
+        healthy: server.is_healthy(),
+        stable_since: rfc3339(server.stable_since_ms),
+        last_contact: go_duration_exact(server.last_contact),
+        last_term: server.last_term,
+        last_index: server.last_index,
+        version: server.version.clone(),
+        ..AutopilotServer::default()
+    }
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     fn changed(data: Value) -> Result<AutopilotConfig, String> {

@@ -5,21 +5,23 @@
 
 use std::sync::LazyLock;
 
+use keystead_client::documents::{
+    ClusterNode, ClusterNodes, KeyHolderTicket, NodeProblem, NodeSealState, SealState, UnsealStatus, to_map,
+};
 use keystead_raft::{Problem, failure_tolerance, wall_ms};
 use schemars::JsonSchema;
 use serde::Deserialize;
-use serde_json::{Value, json};
 
-use super::members::{NodeFields, round_trip_text};
+use super::members::NodeFields;
 use crate::{
     core::{
-        membership::MemberState,
+        membership::{MemberState, round_trip_text},
         pipeline::{Access, NodeCall, Route, effect, local, route},
     },
     logical::{
         ApiError, HandlerResult,
         Operation::{Read, Update},
-        ResponseBody, go_json, json,
+        ResponseBody, go_json,
     },
     secret::{SecretString, random_array},
 };
@@ -48,41 +50,38 @@ struct KeyHolderFields {
 
 async fn nodes(call: NodeCall<'_>, asked: NodeFields) -> HandlerResult {
     let (members, waiting) = members_and_waiting_nodes(call).await?;
-    let detailed = |member: &MemberState| {
+    let detailed = |member: MemberState| {
         let status = member.status.unwrap_or_default();
+        let lags =
+            matches!(member.problem, Some(Problem::Stuck(_) | Problem::Behind(_) | Problem::NeedsSnapshot));
         let problems = [
-            ("disk_low", status.disk_low && !status.disk_full),
-            ("disk_full", status.disk_full),
-            ("disk_slow", status.disk_slow),
-            ("certificate_bad", status.certificate_bad),
-            ("seals_down", status.seals_down),
-            ("configuration_bad", status.configuration_bad),
-            (
-                "lagging",
-                matches!(
-                    member.problem,
-                    Some(Problem::Stuck(_) | Problem::Behind(_) | Problem::NeedsSnapshot)
-                ),
-            ),
-            ("log_went_back", status.log_went_back),
-            ("cannot_serve", status.cannot_serve),
+            (NodeProblem::DiskLow, status.disk_low && !status.disk_full),
+            (NodeProblem::DiskFull, status.disk_full),
+            (NodeProblem::DiskSlow, status.disk_slow),
+            (NodeProblem::CertificateBad, status.certificate_bad),
+            (NodeProblem::SealsDown, status.seals_down),
+            (NodeProblem::ConfigurationBad, status.configuration_bad),
+            (NodeProblem::Lagging, lags),
+            (NodeProblem::LogWentBack, status.log_went_back),
+            (NodeProblem::CannotServe, status.cannot_serve),
         ];
-        let mut fields = member_summary(member);
-        fields["problems"] = problems.iter().filter(|(_, found)| *found).map(|(name, _)| *name).collect();
-        fields["healthy"] = member.problem.is_none().into();
-        fields["is_self"] = (member.node_id == asked.node).into();
-        fields["round_trip"] = member.round_trip.map(round_trip_text).into();
-        fields["leader"] = status.leads.into();
-        fields["voter"] = member.voter.into();
-        fields["version"] = member.version.as_str().into();
-        fields
+        ClusterNode {
+            is_self: member.node_id == asked.node,
+            state: seal_state(&member),
+            healthy: member.problem.is_none(),
+            problems: problems.into_iter().filter_map(|(problem, found)| found.then_some(problem)).collect(),
+            leader: status.leads,
+            voter: member.voter,
+            round_trip: member.round_trip.map(round_trip_text),
+            node_id: member.node_id,
+            api_address: member.api_address,
+            version: member.version,
+        }
     };
     let voters: Vec<_> = members.iter().filter(|member| member.voter).map(|member| member.problem).collect();
-    Ok(ResponseBody::data(json::object([
-        ("failure_tolerance", failure_tolerance(&voters).into()),
-        ("nodes", members.iter().map(detailed).collect()),
-        ("waiting", waiting.into()),
-    ])))
+    let (failure_tolerance, nodes) =
+        (failure_tolerance(&voters), members.into_iter().map(detailed).collect());
+    Ok(ResponseBody::data(to_map(&ClusterNodes { failure_tolerance, nodes, waiting })))
 }
 
 async fn members_and_waiting_nodes(call: NodeCall<'_>) -> Result<(Vec<MemberState>, Vec<String>), ApiError> {
@@ -90,13 +89,12 @@ async fn members_and_waiting_nodes(call: NodeCall<'_>) -> Result<(Vec<MemberStat
     Ok((members?, waiting))
 }
 
-fn member_summary(member: &MemberState) -> Value {
-    let state = match member.status {
-        None => "unreachable",
-        Some(status) if status.sealed => "sealed",
-        Some(_) => "unsealed",
-    };
-    json!({ "node_id": member.node_id, "api_address": member.api_address, "is_self": member.is_self, "state": state })
+fn seal_state(member: &MemberState) -> SealState {
+    match member.status {
+        None => SealState::Unreachable,
+        Some(status) if status.sealed => SealState::Sealed,
+        Some(_) => SealState::Unsealed,
+    }
 }
 
 /// Shows a key holder which members are sealed. Other clients without a token do not learn the members.
@@ -106,15 +104,20 @@ async fn unseal_status(call: NodeCall<'_>, fields: KeyHolderFields) -> HandlerRe
     if fields.ticket.is_empty() {
         call.core.node.verify_share(&fields.key)?;
         let ticket = ticket(wall_ms() + TICKET_MS);
-        return Ok(ResponseBody::Raw(go_json::to_string(&json!({ "ticket": ticket }))));
+        return Ok(ResponseBody::Raw(go_json::to_string(&KeyHolderTicket { ticket })));
     }
     if !is_valid(&fields.ticket, wall_ms()) {
         let text = "this ticket has expired, or is not from this node: send a key share to get a new one";
         return Err(ApiError::Forbidden(text.to_owned()));
     }
     let (members, waiting) = members_and_waiting_nodes(call).await?;
-    let nodes: Vec<Value> = members.iter().map(member_summary).collect();
-    Ok(ResponseBody::Raw(go_json::to_string(&json!({ "nodes": nodes, "waiting": waiting }))))
+    let nodes = members.into_iter().map(|member| NodeSealState {
+        state: seal_state(&member),
+        api_address: member.api_address,
+        is_self: member.is_self,
+        node_id: member.node_id,
+    });
+    Ok(ResponseBody::Raw(go_json::to_string(&UnsealStatus { nodes: nodes.collect(), waiting })))
 }
 
 /// Returns a ticket: its expiry, and a MAC.

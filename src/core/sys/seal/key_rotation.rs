@@ -1,6 +1,7 @@
 //! `sys/key-status` and `sys/rotate/config`: the barrier key and its automatic rotation.
 
 use bincode::{Decode, Encode};
+use keystead_client::documents::{BarrierKeyStatus, to_map};
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::json;
@@ -56,12 +57,10 @@ struct RotationFields {
 }
 
 fn key_status(call: &Call<'_>, _: NoFields, _: &mut Transaction) -> HandlerResult {
-    let status = call.core.node.key_status().ok_or(ApiError::Sealed)?;
-    Ok(ResponseBody::data_and_top_level(json::object([
-        ("encryptions", status.encryptions.into()),
-        ("install_time", rfc3339(status.installed_ms).into()),
-        ("term", status.term.into()),
-    ])))
+    let KeyStatus { term, installed_ms, encryptions, .. } =
+        call.core.node.key_status().ok_or(ApiError::Sealed)?;
+    let status = BarrierKeyStatus { term, install_time: rfc3339(installed_ms), encryptions };
+    Ok(ResponseBody::data_and_top_level(to_map(&status)))
 }
 
 fn read_config(_: &Call<'_>, _: NoFields, txn: &mut Transaction) -> HandlerResult {
