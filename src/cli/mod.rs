@@ -24,6 +24,7 @@ mod output;
 mod prompt;
 mod request_error;
 mod request_preview;
+mod response;
 mod secret;
 mod session;
 mod settings;

@@ -1,10 +1,12 @@
 //! `status`, and the seal status that `operator unseal` prints.
 
-use serde_json::{Map, Value};
+use keystead_client::documents::{LeaderStatus, SealStatus, parse};
+use serde_json::Value;
 
 use crate::cli::{
     Command, Document, Error, Format, Invocation, NoFlags, Outcome, RequestError, Session, exit, output,
 };
+use crate::logical::time::ZERO_TIME;
 
 /// Definition of the `status` command.
 pub const COMMANDS: &[Command] = &[Command {
@@ -26,7 +28,7 @@ fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
         .and_then(|status| SealAndLeaderStatus::with_leader(status, &session));
     match printed {
         Ok(status) => {
-            let code = if status.is_sealed() { 2 } else { 0 };
+            let code = if status.seal.sealed { 2 } else { 0 };
             status.print(invocation).and(exit(code))
         }
         // For this command, 2 means "sealed", so the exit code for other errors is 1.
@@ -36,13 +38,10 @@ fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
 
 /// The seal status and the leader status of a node, for `status` and `operator unseal`.
 pub struct SealAndLeaderStatus {
-    seal: Map<String, Value>,
-    leader: Map<String, Value>,
+    /// The response of `sys/seal-status` or `sys/unseal`.
+    pub seal: SealStatus,
+    leader: LeaderStatus,
 }
-
-const NO_TIME: &str = "0001-01-01T00:00:00Z";
-/// Field with the time of the last scheduled snapshot. Missing if there is none.
-const SNAPSHOT: &str = "last_scheduled_snapshot";
 
 impl SealAndLeaderStatus {
     /// Requests the leader status of a node, and adds it to its seal status.
@@ -54,40 +53,28 @@ impl SealAndLeaderStatus {
         seal: Value,
         session: &Session,
     ) -> Result<SealAndLeaderStatus, (&'static str, RequestError)> {
-        let Value::Object(seal) = seal else {
+        let Some(seal) = parse(&seal).ok().filter(|_| seal.is_object()) else {
             let why = "the response is not a seal status".to_owned();
             return Err(("Error checking seal status", RequestError::Unreadable(why)));
         };
         let leader = match session.raw_json("GET", "sys/leader", None) {
-            Ok(Value::Object(leader)) => leader,
-            Ok(_) => Map::new(),
-            Err(error) if error.is_sealed() => Map::from_iter([("ha_enabled".to_owned(), Value::from(true))]),
-            Err(error) => return Err(("Error checking leader status", error)),
+            Ok(leader) => parse(&leader).map_err(|error| RequestError::Unreadable(error.to_string())),
+            Err(error) if error.is_sealed() => {
+                Ok(LeaderStatus { ha_enabled: true, ..LeaderStatus::default() })
+            }
+            Err(error) => Err(error),
         };
-        Ok(SealAndLeaderStatus { seal, leader })
-    }
-
-    /// Returns the number of keys entered so far, and the number of required keys.
-    pub fn progress(&self) -> (u64, u64) {
-        let number = |key: &str| self.seal.get(key).and_then(Value::as_u64).unwrap_or(0);
-        (number("progress"), number("t"))
-    }
-
-    /// Returns the members to unseal next and a nonce, after the last share of `unseal -cluster`.
-    pub fn cluster_unseal(&self) -> Option<&Map<String, Value>> {
-        self.seal.get("ceremony").and_then(Value::as_object)
-    }
-
-    /// Whether the node is sealed or not initialized.
-    pub fn is_sealed(&self) -> bool {
-        self.seal.get("sealed").and_then(Value::as_bool).unwrap_or(true)
+        Ok(SealAndLeaderStatus {
+            seal,
+            leader: leader.map_err(|error| ("Error checking leader status", error))?,
+        })
     }
 
     /// Prints the status.
     pub fn print(self, invocation: &mut Invocation<'_, '_>) -> Outcome {
         let (ui, format) = invocation.printer();
         // Warnings go to stderr, because Vault's output has no field for them.
-        ui.server_warnings(&self.warnings());
+        ui.server_warnings(&self.seal.warnings);
         if format == Format::Table {
             ui.output(&output::table(&["Key", "Value"], &self.rows()));
             return Ok(());
@@ -95,137 +82,100 @@ impl SealAndLeaderStatus {
         output::print(ui, format, self.document())
     }
 
-    fn warnings(&self) -> Vec<String> {
-        let warnings = self.seal.get("warnings").and_then(Value::as_array);
-        warnings.into_iter().flatten().map(output::format_go).collect()
-    }
-
     fn rows(&self) -> Vec<Vec<String>> {
-        let seal = |key: &str| text(&self.seal, key);
-        let leader = |key: &str| text(&self.leader, key);
-        let yes = |fields: &Map<String, Value>, key: &str| {
-            fields.get(key).and_then(Value::as_bool).unwrap_or(false)
-        };
-        let unseals_itself = yes(&self.seal, "recovery_seal");
-        let recovery = if unseals_itself { "Recovery " } else { "" };
-        let keys = if yes(&self.seal, "break_glass") { "Break-Glass " } else { recovery };
-        let mut rows = vec![
-            (format!("{recovery}Seal Type"), seal("type")),
-            ("Initialized".to_owned(), seal("initialized")),
-            ("Sealed".to_owned(), seal("sealed")),
-            (format!("Total {keys}Shares"), seal("n")),
-            ("Threshold".to_owned(), seal("t")),
-        ];
-        let mut row = |name: &str, value: String| rows.push((name.to_owned(), value));
-        // Recovery keys cannot unseal a node, so there is no progress to show.
-        let takes_keys = !unseals_itself || yes(&self.seal, "break_glass") || yes(&self.seal, "migration");
-        if self.is_sealed() && takes_keys {
-            row("Unseal Progress", format!("{}/{}", seal("progress"), seal("t")));
-            row("Unseal Nonce", seal("nonce"));
+        let Self { seal, leader } = self;
+        let mut rows = Vec::new();
+        let mut row = |name: &str, value: &dyn ToString| rows.push(vec![name.to_owned(), value.to_string()]);
+        let recovery = if seal.recovery_seal { "Recovery " } else { "" };
+        let keys = if seal.break_glass { "Break-Glass " } else { recovery };
+        row(&format!("{recovery}Seal Type"), &seal.seal_type);
+        row("Initialized", &seal.initialized);
+        row("Sealed", &seal.sealed);
+        row(&format!("Total {keys}Shares"), &seal.shares);
+        row("Threshold", &seal.threshold);
+        if seal.sealed && seal.takes_keys() {
+            row("Unseal Progress", &format!("{}/{}", seal.progress, seal.threshold));
+            row("Unseal Nonce", &seal.nonce);
         }
-        if yes(&self.seal, "migration") {
-            row("Seal Migration in Progress", "true".to_owned());
+        if seal.migration {
+            row("Seal Migration in Progress", &true);
         }
-        row("Version", seal("version"));
-        if !seal("keystead_version").is_empty() {
-            row("Keystead Version", seal("keystead_version"));
+        row("Version", &seal.version);
+        if let Some(version) = &seal.keystead_version {
+            row("Keystead Version", version);
         }
-        row("Build Date", seal("build_date"));
-        row("Storage Type", seal("storage_type"));
-        if !seal("log_engine").is_empty() {
-            row("Log Engine", seal("log_engine"));
+        row("Build Date", &seal.build_date);
+        row("Storage Type", &seal.storage_type);
+        if let Some(engine) = &seal.log_engine {
+            row("Log Engine", engine);
         }
-        if yes(&self.seal, "removed_from_cluster") {
-            row("Removed From Cluster", "true".to_owned());
+        if seal.removed_from_cluster {
+            row("Removed From Cluster", &true);
         }
-        if !seal("cluster_name").is_empty() || !seal("cluster_id").is_empty() {
-            row("Cluster Name", seal("cluster_name"));
-            row("Cluster ID", seal("cluster_id"));
+        let [name, id] =
+            [&seal.cluster_name, &seal.cluster_id].map(|text| text.as_deref().unwrap_or_default());
+        if !name.is_empty() || !id.is_empty() {
+            row("Cluster Name", &name);
+            row("Cluster ID", &id);
         }
-        if !seal(SNAPSHOT).is_empty() {
-            row("Last Snapshot", seal(SNAPSHOT));
+        if let Some(time) = &seal.last_scheduled_snapshot {
+            row("Last Snapshot", time);
         }
-        let ha = yes(&self.leader, "ha_enabled");
-        row("HA Enabled", ha.to_string());
-        if ha && !self.is_sealed() {
-            self.ha_rows(&mut row);
-        }
-        for (name, key) in
-            [("Raft Committed Index", "raft_committed_index"), ("Raft Applied Index", "raft_applied_index")]
-        {
-            if self.leader.get(key).and_then(Value::as_u64).is_some_and(|index| index > 0) {
-                row(name, leader(key));
+        row("HA Enabled", &leader.ha_enabled);
+        if leader.ha_enabled && !seal.sealed {
+            // An empty cell is printed as n/a.
+            row("HA Cluster", &leader.leader_cluster_address);
+            row("HA Mode", &if leader.is_self { "active" } else { "standby" });
+            match (leader.is_self, leader.active_time.as_str(), leader.leader_address.as_str()) {
+                (true, "" | ZERO_TIME, _) => {}
+                (true, time, _) => row("Active Since", &time),
+                (false, _, "") => row("Active Node Address", &"<none>"),
+                (false, _, address) => row("Active Node Address", &address),
             }
         }
-        rows.into_iter().map(|(name, value)| vec![name, value]).collect()
-    }
-
-    fn ha_rows(&self, row: &mut impl FnMut(&str, String)) {
-        let leader = |key: &str| text(&self.leader, key);
-        // An empty cell is printed as n/a.
-        row("HA Cluster", leader("leader_cluster_address"));
-        if self.leader.get("is_self").and_then(Value::as_bool).unwrap_or(false) {
-            row("HA Mode", "active".to_owned());
-            if !matches!(leader("active_time").as_str(), "" | NO_TIME) {
-                row("Active Since", leader("active_time"));
+        for (name, index) in [
+            ("Raft Committed Index", leader.raft_committed_index),
+            ("Raft Applied Index", leader.raft_applied_index),
+        ] {
+            if index > 0 {
+                row(name, &index);
             }
-        } else {
-            row("HA Mode", "standby".to_owned());
-            let address = leader("leader_address");
-            row("Active Node Address", if address.is_empty() { "<none>".to_owned() } else { address });
         }
+        rows
     }
 
+    /// Returns the fields of `vault status`, with those that only Keystead has. It omits each null.
     fn document(self) -> Document {
-        let mut fields: Vec<(&str, Value)> = Vec::new();
-        let absent: [(&str, Value); 14] = [
-            ("type", "".into()),
-            ("initialized", false.into()),
-            ("sealed", true.into()),
-            ("t", 0.into()),
-            ("n", 0.into()),
-            ("progress", 0.into()),
-            ("nonce", "".into()),
-            ("version", "".into()),
-            ("build_date", "".into()),
-            ("migration", false.into()),
-            ("cluster_name", Value::Null),
-            ("cluster_id", Value::Null),
-            ("recovery_seal", false.into()),
-            ("storage_type", "".into()),
+        let Self { seal, leader } = self;
+        let unless_empty = |value: Value| if value == "" || value == 0 { Value::Null } else { value };
+        let active_time = if leader.active_time.is_empty() { ZERO_TIME } else { &leader.active_time };
+        let fields = [
+            ("type", seal.seal_type.into()),
+            ("initialized", seal.initialized.into()),
+            ("sealed", seal.sealed.into()),
+            ("t", seal.threshold.into()),
+            ("n", seal.shares.into()),
+            ("progress", seal.progress.into()),
+            ("nonce", seal.nonce.into()),
+            ("version", seal.version.into()),
+            ("build_date", seal.build_date.into()),
+            ("migration", seal.migration.into()),
+            ("cluster_name", unless_empty(seal.cluster_name.into())),
+            ("cluster_id", unless_empty(seal.cluster_id.into())),
+            ("recovery_seal", seal.recovery_seal.into()),
+            ("storage_type", seal.storage_type.into()),
+            ("keystead_version", seal.keystead_version.into()),
+            ("log_engine", seal.log_engine.into()),
+            ("last_scheduled_snapshot", seal.last_scheduled_snapshot.into()),
+            ("ha_enabled", leader.ha_enabled.into()),
+            ("is_self", leader.is_self.then_some(true).into()),
+            ("active_time", active_time.into()),
+            ("leader_address", unless_empty(leader.leader_address.into())),
+            ("leader_cluster_address", unless_empty(leader.leader_cluster_address.into())),
+            ("raft_committed_index", unless_empty(leader.raft_committed_index.into())),
+            ("raft_applied_index", unless_empty(leader.raft_applied_index.into())),
         ];
-        for (key, default) in absent {
-            let value = self.seal.get(key).cloned().unwrap_or(default);
-            let left_out = key.starts_with("cluster_") && text(&self.seal, key).is_empty();
-            if !left_out {
-                fields.push((key, value));
-            }
-        }
-        // Fields that Vault does not have.
-        for key in ["keystead_version", "log_engine", SNAPSHOT] {
-            fields.extend(self.seal.get(key).map(|value| (key, value.clone())));
-        }
-        let leader = |key: &str| self.leader.get(key).cloned();
-        fields.push(("ha_enabled", leader("ha_enabled").unwrap_or(false.into())));
-        let active = leader("is_self") == Some(true.into());
-        if active {
-            fields.push(("is_self", true.into()));
-        }
-        fields.push(("active_time", leader("active_time").unwrap_or(NO_TIME.into())));
-        for key in ["leader_address", "leader_cluster_address", "raft_committed_index", "raft_applied_index"]
-        {
-            if let Some(value) = leader(key).filter(|value| value != "" && value != 0) {
-                fields.push((key, value));
-            }
-        }
-        Document::object(fields)
-    }
-}
-
-fn text(fields: &Map<String, Value>, key: &str) -> String {
-    match fields.get(key) {
-        None | Some(Value::Null) => String::new(),
-        Some(value) => output::format_go(value),
+        Document::object(fields.into_iter().filter(|(_, value)| !value.is_null()))
     }
 }
 
@@ -235,8 +185,7 @@ mod tests {
     use serde_json::json;
 
     fn status(seal: Value, leader: Value) -> SealAndLeaderStatus {
-        let object = |value: Value| value.as_object().unwrap().clone();
-        SealAndLeaderStatus { seal: object(seal), leader: object(leader) }
+        SealAndLeaderStatus { seal: parse(&seal).unwrap(), leader: parse(&leader).unwrap() }
     }
 
     fn names(status: &SealAndLeaderStatus) -> String {
@@ -269,7 +218,7 @@ Build Date         b
 Storage Type       raft
 HA Enabled         true"
         );
-        assert!(status.is_sealed());
+        assert!(status.seal.sealed);
     }
 
     #[test]

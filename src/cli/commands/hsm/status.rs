@@ -2,12 +2,13 @@
 
 use std::time::{Duration, Instant};
 
+use keystead_client::documents::SealWrap;
 use serde_json::Value;
 
 use super::{
     TOKEN_REFUSED, run_token_calls,
     seals::{self, ConfiguredSeal, TokenFlags},
-    wrapped_keys::{self, WrappedKey},
+    wrapped_keys,
 };
 use crate::{
     cli::{Document, Error, Format, Invocation, Outcome, exit, flags, output},
@@ -64,10 +65,10 @@ pub fn run(invocation: &mut Invocation<'_, '_>, flags: &StatusFlags) -> Outcome 
     for seal in found.iter().filter(|seal| seal.key.missing.is_empty()) {
         wraps
             .iter_mut()
-            .filter(|wrap| wrap.seal == seal.name)
-            .for_each(|wrap| wrap.compare_with_local_key(&seal.key.key_id));
+            .filter(|wrap| wrap.name == seal.name)
+            .for_each(|wrap| wrapped_keys::compare_with_local_key(wrap, &seal.key.key_id));
     }
-    if !wraps.iter().all(WrappedKey::is_current) {
+    if !wraps.iter().all(wrapped_keys::is_current) {
         code = code.max(1);
     }
     if found.is_empty() && wraps.is_empty() {
@@ -90,7 +91,7 @@ pub fn run(invocation: &mut Invocation<'_, '_>, flags: &StatusFlags) -> Outcome 
 }
 
 /// Returns the wrapped root keys of the server, if an address is configured.
-fn read_wrapped_keys(invocation: &mut Invocation<'_, '_>, flags: &TokenFlags) -> Outcome<Vec<WrappedKey>> {
+fn read_wrapped_keys(invocation: &mut Invocation<'_, '_>, flags: &TokenFlags) -> Outcome<Vec<SealWrap>> {
     if invocation.settings().text(&invocation.http.address, "ADDR").is_none() {
         return Ok(Vec::new());
     }
@@ -104,21 +105,21 @@ fn read_wrapped_keys(invocation: &mut Invocation<'_, '_>, flags: &TokenFlags) ->
         }
     };
     if let Some(wanted) = flags.seal.as_deref() {
-        all.retain(|wrap| wrap.seal == wanted);
+        all.retain(|wrap| wrap.name == wanted);
     }
     Ok(all)
 }
 
 /// Returns all local seals with their wrapped keys, then the wrapped keys of other seals.
-fn documents(found: &[HsmSealReport], wraps: &[WrappedKey]) -> Vec<Document> {
-    let with = |mut fields: Vec<(&'static str, Document)>, wrap: Option<&WrappedKey>| {
-        fields.extend(wrap.map(|wrap| ("wrap", wrap.document())));
+fn documents(found: &[HsmSealReport], wraps: &[SealWrap]) -> Vec<Document> {
+    let with = |mut fields: Vec<(&'static str, Document)>, wrap: Option<&SealWrap>| {
+        fields.extend(wrap.map(|wrap| ("wrap", wrapped_keys::document(wrap))));
         Document::object(fields)
     };
-    let wrap_of = |name: &str| wraps.iter().find(|wrap| wrap.seal == name);
+    let wrap_of = |name: &str| wraps.iter().find(|wrap| wrap.name == name);
     let known = found.iter().map(|seal| with(fields(seal), wrap_of(&seal.name)));
-    let others = wraps.iter().filter(|wrap| found.iter().all(|seal| seal.name != wrap.seal));
-    let others = others.map(|wrap| with(vec![("seal", Document::from(wrap.seal.as_str()))], Some(wrap)));
+    let others = wraps.iter().filter(|wrap| found.iter().all(|seal| seal.name != wrap.name));
+    let others = others.map(|wrap| with(vec![("seal", Document::from(wrap.name.as_str()))], Some(wrap)));
     known.chain(others).collect()
 }
 

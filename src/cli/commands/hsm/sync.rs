@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 
-use super::wrapped_keys::{self, WrappedKey};
+use super::wrapped_keys;
 use crate::cli::{Context, Document, Format, GoDuration, Invocation, Outcome, exit, flags, output};
 
 const WAIT: Duration = Duration::from_secs(10);
@@ -31,13 +31,13 @@ pub fn run(invocation: &mut Invocation<'_, '_>, flags: &SyncFlags) -> Outcome {
     let wraps = loop {
         let response =
             session.send("PUT", wrapped_keys::PATH, Some(&body)).context("Error wrapping the root key")?;
-        let wraps = wrapped_keys::from_response(response.as_ref());
-        if wraps.iter().all(WrappedKey::is_current) || Instant::now() + PAUSE >= deadline {
+        let wraps = wrapped_keys::from_response(response).context("Error wrapping the root key")?;
+        if wraps.iter().all(wrapped_keys::is_current) || Instant::now() + PAUSE >= deadline {
             break wraps;
         }
         std::thread::sleep(PAUSE);
     };
-    let all_current = wraps.iter().all(WrappedKey::is_current);
+    let all_current = wraps.iter().all(wrapped_keys::is_current);
     let (ui, format) = invocation.printer();
     let printed = if format == Format::Table {
         let word = if all_current {
@@ -49,7 +49,10 @@ pub fn run(invocation: &mut Invocation<'_, '_>, flags: &SyncFlags) -> Outcome {
         Ok(())
     } else {
         let seals = wraps.iter().map(|wrap| {
-            Document::object([("seal", Document::from(wrap.seal.as_str())), ("wrap", wrap.document())])
+            Document::object([
+                ("seal", Document::from(wrap.name.as_str())),
+                ("wrap", wrapped_keys::document(wrap)),
+            ])
         });
         output::print(ui, format, Document::List(seals.collect()))
     };

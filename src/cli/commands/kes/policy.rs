@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use keystead_client::{KeyMetadata, documents};
 use serde_json::{Value, json};
 
 use super::{
@@ -279,9 +280,9 @@ fn other_keys_reached(
         let paths = USES.map(|operation| format!("/v1/key/{operation}/{name}"));
         if rules.policies.values().any(|policy| paths.iter().any(|path| policy.allows(path))) {
             let metadata = session.preread(&format!("{mount}/keys/{name}/metadata"), &[])?;
-            let metadata = Value::from(metadata.and_then(|found| found.data).unwrap_or_default());
+            let metadata = documents::parse::<KeyMetadata>(&metadata.and_then(|found| found.data).into());
             // The KES API gives this tag to the keys that it creates.
-            if metadata["origin"] != "kes" && metadata["tags"].get("created_by").is_none() {
+            if !metadata.is_ok_and(|key| key.origin == "kes" || key.tags.contains_key("created_by")) {
                 reached.push(name.to_owned());
             }
         }

@@ -5,12 +5,13 @@
 
 mod policies;
 
+use keystead_client::{KeyMetadata, documents};
 use serde_json::{Map, Value, json};
 
 use super::logical::{AFTER, LIMIT, list_page, trim_path};
 use crate::cli::{
     CommaList, Command, Context, Error, FIELD, Format, GoDuration, Invocation, Outcome, RequestError, Secret,
-    Session, WithFlags, data, exit, flags, output,
+    Session, WithFlags, data, exit, flags, output, response,
 };
 
 /// Help text of `-mount`.
@@ -116,31 +117,6 @@ pub const COMMANDS: &[Command] = &[
         })),
         ..ONE_KEY
     },
-];
-
-/// The fields of a record in the order of the table. The public key is printed below the table.
-const ROWS: [&str; 21] = [
-    "name",
-    "id",
-    "aliases",
-    "description",
-    "tags",
-    "type",
-    "parameter_set",
-    "usage",
-    "state",
-    "deletion_time",
-    "origin",
-    "hsm",
-    "derived",
-    "exportable",
-    "deletion_allowed",
-    "latest_version",
-    "min_decryption_version",
-    "creation_time",
-    "update_time",
-    "next_rotation_time",
-    "ethereum_address",
 ];
 
 flags! {
@@ -317,8 +293,15 @@ fn list(invocation: &mut Invocation<'_, '_>, flags: &ListFlags) -> Outcome {
     if format != Format::Table {
         return output::print(ui, format, records.cloned().collect::<Value>().into());
     }
-    let columns = ["name", "type", "state", "latest_version", "aliases", "description"];
-    let rows: Vec<_> = records.map(|record| columns.map(|name| cell(&record[name])).to_vec()).collect();
+    let row = |name: &Value| {
+        // The listing has only the name of a key that the token may not read.
+        let key = documents::parse::<KeyMetadata>(record(name)?).map(|key| {
+            let (state, version) = (key.state.to_string(), key.latest_version.to_string());
+            [key.key_type, state, version, key.aliases.join(", "), key.description]
+        });
+        Some(std::iter::once(cell(name)).chain(key.unwrap_or_default()).collect())
+    };
+    let rows: Vec<Vec<_>> = page.keys().into_iter().flatten().filter_map(row).collect();
     ui.output(&output::table(&["Name", "Type", "State", "Version", "Aliases", "Description"], &rows));
     Ok(())
 }
@@ -329,7 +312,7 @@ fn describe(invocation: &mut Invocation<'_, '_>, flags: &KeyFlags) -> Outcome {
     if flags.field.as_ref().is_some_and(|field| field != "policies") {
         return print_record(invocation, flags, record);
     }
-    let allowed = policies::allowed_uses(&key.session, &key.mount, &record);
+    let allowed = policies::allowed_uses(&key.session, &key.mount, &response::read(&record.clone().into())?);
     record.insert("policies".to_owned(), json!(allowed.as_ref().ok()));
     let printed = print_record(invocation, flags, record);
     let code = invocation.report(printed);
@@ -427,7 +410,7 @@ fn print_record(
     flags: &KeyFlags,
     record: Map<String, Value>,
 ) -> Outcome {
-    let record = Value::from(record);
+    let mut record = Value::from(record);
     let (ui, format) = invocation.printer();
     if let Some(field) = &flags.field {
         return output::print_field(ui, format, field, record.get(field));
@@ -435,9 +418,12 @@ fn print_record(
     if format != Format::Table {
         return output::print(ui, format, record.into());
     }
-    let rows = ROWS.iter().map(|name| vec![(*name).to_owned(), cell(&record[*name])]);
+    let public_key = record["public_key"].take();
+    let rows = response::field_names::<KeyMetadata>()
+        .iter()
+        .map(|name| vec![(*name).to_owned(), cell(&record[*name])]);
     ui.output(&output::table(&["Key", "Value"], &rows.filter(|row| !row[1].is_empty()).collect::<Vec<_>>()));
-    if let Some(public_key) = record["public_key"].as_str().filter(|text| !text.is_empty()) {
+    if let Some(public_key) = public_key.as_str().filter(|text| !text.is_empty()) {
         ui.output(&format!("\nPublic key:\n{}", public_key.trim_end()));
     }
     Ok(())

@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use keystead_client::KeyMetadata;
 use keystead_keys::KeyType;
-use serde_json::{Map, Value};
+use serde_json::Value;
 
 use crate::{
     cli::{RequestError, Session},
@@ -26,7 +27,7 @@ const HASHES: &str =
 pub fn allowed_uses(
     session: &Session,
     mount: &str,
-    record: &Map<String, Value>,
+    record: &KeyMetadata,
 ) -> Result<BTreeMap<String, Vec<&'static str>>, RequestError> {
     let mut allowed = BTreeMap::from([("root".to_owned(), vec!["everything"])]);
     let uses = uses(record);
@@ -72,11 +73,10 @@ struct Use {
 }
 
 /// Returns the uses that the type of the key has.
-fn uses(record: &Map<String, Value>) -> Vec<Use> {
-    let text = |name: &str| record.get(name).and_then(Value::as_str).unwrap_or_default();
+fn uses(record: &KeyMetadata) -> Vec<Use> {
     // Policies see the name of a key, also if a request has an alias or the id.
-    let key = text("name");
-    let key_type = KeyType::ALL.into_iter().find(|known| known.to_string() == text("type"));
+    let key = &record.name;
+    let key_type = KeyType::ALL.into_iter().find(|known| known.to_string() == record.key_type);
     let encrypts = key_type.is_none_or(KeyType::supports_encryption);
     let signs = key_type.is_none_or(KeyType::supports_signing);
     let exports = "export/encryption-key/KEY export/signing-key/KEY export/hmac-key/KEY";

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use keystead_client::documents::{self, SealStatus};
 use serde_json::{Map, Value};
 use zeroize::Zeroizing;
 
@@ -35,10 +36,10 @@ fn is_invalid_token(error: &RequestError) -> bool {
 
 impl Api {
     /// Checks that the server accepts the token. Returns its seal status.
-    pub async fn check(&self) -> Result<Map<String, Value>, RequestError> {
+    pub async fn check(&self) -> Result<SealStatus, RequestError> {
         let status = self.read_once("sys/seal-status").await?;
         self.read_once(OWN_TOKEN).await?;
-        Ok(status.unwrap_or_default())
+        documents::parse(&status.into()).map_err(|error| RequestError::Unreadable(error.to_string()))
     }
 
     /// Reads the fields at a path, without retries.

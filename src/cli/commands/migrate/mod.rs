@@ -293,16 +293,12 @@ impl Migration<'_, '_> {
         let source = self.source.check().await;
         let source = source.map_err(|error| ("Error connecting to the source", with_source_hint(error)))?;
         let target = self.target.check().await.map_err(|error| ("Error connecting to the target", error))?;
-        if source.get("cluster_id").is_some_and(|id| target.get("cluster_id") == Some(id)) {
+        if source.cluster_id.is_some() && source.cluster_id == target.cluster_id {
             let text = "-from and -address are the same cluster; set -address or VAULT_ADDR to the new one";
             return Err(("Nothing was copied", RequestError::Unreadable(text.to_owned())));
         }
         // The shell of a Vault operator usually has the address and the token of the old server.
-        if !target
-            .get("version")
-            .and_then(|version| version.as_str())
-            .is_some_and(|v| v.contains("+keystead"))
-        {
+        if !target.version.contains("+keystead") {
             let text = "the target is not Keystead; set -address or VAULT_ADDR to the new cluster, and -from \
                         to the old server";
             return Err(("Nothing was copied", RequestError::Unreadable(text.to_owned())));

@@ -1,25 +1,23 @@
 //! `operator break-glass status`, `enable` and `disable`.
 
-use serde_json::{Map, Value, json};
+use keystead_client::documents::{BreakGlassProgress, BreakGlassResult, BreakGlassStatus};
+use serde_json::{Value, json};
 
 use super::{Prompt, enter_key};
-use crate::cli::{Context, Document, Error, Format, Invocation, Outcome, Session, flags, output, ui::wrap};
+use crate::cli::{Context, Error, Format, Invocation, Outcome, Session, flags, output, response, ui::wrap};
 
 /// Runs `operator break-glass status`, which shows whether break-glass keys exist.
 pub fn status(invocation: &mut Invocation<'_, '_>) -> Outcome {
     invocation.expect_args(0)?;
     let session = invocation.session()?;
     let response = session.read("sys/break-glass", &[]).context("Error reading break-glass status")?;
-    let facts = response.and_then(|secret| secret.data).unwrap_or_default();
-    let (ui, format) = invocation.printer();
-    if format == Format::Table {
-        ui.output(&status_rows(&facts));
-        ui.server_warnings(&text(&facts, "warning").into_iter().collect::<Vec<_>>());
-        return Ok(());
+    let facts = response::data_of(response);
+    response::print(invocation, &facts, status_rows)?;
+    let BreakGlassStatus { warning, .. } = response::read(&facts)?;
+    if invocation.format == Format::Table && !warning.is_empty() {
+        invocation.ui.server_warnings(&[warning]);
     }
-    let fields = ["enabled", "n", "t", "generation", "root_generation", "seals", "warning"];
-    let fields = fields.map(|key| (key, facts.get(key).cloned().unwrap_or_default()));
-    output::print(ui, format, Document::object(fields))
+    Ok(())
 }
 
 flags! {
@@ -61,22 +59,17 @@ pub fn disable(invocation: &mut Invocation<'_, '_>, flags: &OperationFlags) -> O
     change(invocation, flags, "disable", flags.init.then(|| json!({})))
 }
 
-fn text(facts: &Map<String, Value>, key: &str) -> Option<String> {
-    facts.get(key).and_then(Value::as_str).filter(|text| !text.is_empty()).map(str::to_owned)
-}
-
-fn status_rows(facts: &Map<String, Value>) -> String {
-    let text = |key: &str| facts.get(key).map(output::format_go).unwrap_or_default();
-    let enabled = facts.get("enabled").and_then(Value::as_bool).unwrap_or(false);
-    let mut rows = vec![("Break Glass", if enabled { "enabled" } else { "disabled" }.to_owned())];
-    if enabled {
+fn status_rows(status: BreakGlassStatus) -> String {
+    let mut rows = vec![("Break Glass", if status.enabled { "enabled" } else { "disabled" }.to_owned())];
+    if status.enabled {
         rows.extend([
-            ("Shares", text("n")),
-            ("Threshold", text("t")),
-            ("Share Generation", text("generation")),
+            ("Shares", status.shares.to_string()),
+            ("Threshold", status.threshold.to_string()),
+            ("Share Generation", status.generation.to_string()),
         ]);
     }
-    rows.extend([("Root Key Generation", text("root_generation")), ("Seals", text("seals"))]);
+    rows.push(("Root Key Generation", status.root_generation.to_string()));
+    rows.push(("Seals", format!("[{}]", status.seals.join(" "))));
     output::key_value_rows(rows)
 }
 
@@ -101,18 +94,19 @@ fn change(
         return begin(invocation, &session, &init, change, &body);
     }
     let response = session.read(&init, &[]).context("Error reading the break-glass operation")?;
-    let progress = response.and_then(|secret| secret.data).unwrap_or_default();
+    let progress = response::data_of(response);
     if flags.status {
-        return print_progress(invocation, &progress);
+        return response::print(invocation, &progress, progress_rows);
     }
-    if progress.get("started").and_then(Value::as_bool) != Some(true) {
+    let progress: BreakGlassProgress = response::read(&progress)?;
+    if !progress.started {
         let program = invocation.program.command();
         let text = format!(
             "No break-glass operation is in progress. Start one with \"{program} operator break-glass {change} -init\""
         );
         return Err(Error::new(text));
     }
-    update(invocation, flags, &session, change, &progress)
+    update(invocation, flags, &session, change, &progress.nonce)
 }
 
 fn begin(
@@ -124,7 +118,7 @@ fn begin(
 ) -> Outcome {
     let response =
         session.send("PUT", init, Some(body)).context("Error starting the break-glass operation")?;
-    let progress = response.and_then(|secret| secret.data).unwrap_or_default();
+    let progress = response::data_of(response);
     if invocation.format == Format::Table {
         let meaning = match change {
             "enable" => {
@@ -138,27 +132,16 @@ fn begin(
         };
         invocation.ui.warn(&format!("{}\n", wrap(meaning, 0)));
     }
-    print_progress(invocation, &progress)
+    response::print(invocation, &progress, progress_rows)
 }
 
-fn print_progress(invocation: &mut Invocation<'_, '_>, progress: &Map<String, Value>) -> Outcome {
-    let (ui, format) = invocation.printer();
-    if format != Format::Table {
-        let fields = ["nonce", "started", "n", "t", "progress", "required", "complete"];
-        let fields = fields.map(|key| (key, progress.get(key).cloned().unwrap_or_default()));
-        return output::print(ui, format, Document::object(fields));
-    }
-    ui.output(&progress_rows(progress));
-    Ok(())
-}
-
-fn progress_rows(progress: &Map<String, Value>) -> String {
-    let text = |key: &str| progress.get(key).map(output::format_go).unwrap_or_default();
-    let mut rows = vec![("Nonce", text("nonce")), ("Started", text("started"))];
-    if progress.get("started").and_then(Value::as_bool) == Some(true) {
-        rows.push(("Recovery Progress", format!("{}/{}", text("progress"), text("required"))));
-        if text("n") != "0" {
-            rows.extend([("New Shares", text("n")), ("New Threshold", text("t"))]);
+fn progress_rows(progress: BreakGlassProgress) -> String {
+    let BreakGlassProgress { nonce, started, shares, threshold, progress, required, .. } = progress;
+    let mut rows = vec![("Nonce", nonce), ("Started", started.to_string())];
+    if started {
+        rows.push(("Recovery Progress", format!("{progress}/{required}")));
+        if shares != 0 {
+            rows.extend([("New Shares", shares.to_string()), ("New Threshold", threshold.to_string())]);
         }
     }
     output::key_value_rows(rows)
@@ -169,45 +152,34 @@ fn update(
     flags: &OperationFlags,
     session: &Session,
     change: &str,
-    progress: &Map<String, Value>,
+    running: &str,
 ) -> Outcome {
-    let running = text(progress, "nonce").unwrap_or_default();
     let prompt = Prompt {
         operation: "Break-glass operation",
         key: "Recovery Key",
-        running: &running,
+        running,
         nonce: flags.nonce.as_deref(),
     };
     let response = enter_key(invocation, &prompt, "Error posting the recovery key", |body| {
         session.send("PUT", &format!("sys/break-glass/{change}/update"), Some(body))
     })?;
-    let response = response.and_then(|secret| secret.data).unwrap_or_default();
-    if response.get("complete").and_then(Value::as_bool) != Some(true) {
-        return print_progress(invocation, &response);
+    let response = response::data_of(response);
+    if !response::read::<BreakGlassProgress>(&response)?.complete {
+        return response::print(invocation, &response, progress_rows);
     }
-    let (ui, format) = invocation.printer();
-    if format == Format::Table {
-        ui.output(&completed(change, &response));
-        return Ok(());
-    }
-    let fields = ["nonce", "complete", "n", "t", "keys", "keys_base64"];
-    let fields = fields.map(|key| (key, response.get(key).cloned().unwrap_or_default()));
-    output::print(ui, format, Document::object(fields))
+    response::print(invocation, &response, |result| completed(change, result))
 }
 
-fn completed(change: &str, response: &Map<String, Value>) -> String {
-    let text = |key: &str| response.get(key).map(output::format_go).unwrap_or_default();
+fn completed(change: &str, result: BreakGlassResult<'_>) -> String {
     if change != "enable" {
         let done = "Success! The break-glass keys are deleted and the root key was replaced. The old keys cannot decrypt \
                     new data.";
-        return format!("{}\n\nOperation nonce: {}", wrap(done, 0), text("nonce"));
+        return format!("{}\n\nOperation nonce: {}", wrap(done, 0), result.nonce);
     }
-    let keys = response.get("keys_base64").and_then(Value::as_array);
-    let keys = keys.into_iter().flatten().enumerate();
-    let mut lines: Vec<_> =
-        keys.map(|(at, key)| format!("Break-Glass Key {}: {}", at + 1, output::format_go(key))).collect();
-    lines.push(format!("\nOperation nonce: {}\n", text("nonce")));
-    let (n, t) = (text("n"), text("t"));
+    let keys = result.keys_base64.iter().enumerate();
+    let mut lines: Vec<_> = keys.map(|(at, key)| format!("Break-Glass Key {}: {key}", at + 1)).collect();
+    lines.push(format!("\nOperation nonce: {}\n", result.nonce));
+    let (n, t) = (result.shares, result.threshold);
     lines.push(wrap(
         &format!(
             "Break glass enabled with {n} key shares and a key threshold of {t}. Please securely distribute the key \
@@ -221,17 +193,15 @@ fn completed(change: &str, response: &Map<String, Value>) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use keystead_client::documents::parse;
 
-    fn map(value: Value) -> Map<String, Value> {
-        value.as_object().cloned().unwrap()
-    }
+    use super::*;
 
     #[test]
     fn status_shows_the_share_generation() {
-        let facts = map(json!({
+        let facts = json!({
             "enabled": true, "n": 5, "t": 3, "generation": 2, "root_generation": 2, "seals": ["east", "west"],
-        }));
+        });
         let expected = "\
 Break Glass            enabled
 Shares                 5
@@ -239,28 +209,29 @@ Threshold              3
 Share Generation       2
 Root Key Generation    2
 Seals                  [east west]";
-        assert_eq!(status_rows(&facts), expected);
-        let facts = map(json!({ "enabled": false, "root_generation": 1, "seals": ["east"] }));
-        assert!(status_rows(&facts).starts_with("Break Glass            disabled\nRoot Key"));
+        assert_eq!(status_rows(parse(&facts).unwrap()), expected);
+        let facts = json!({ "enabled": false, "root_generation": 1, "seals": ["east"] });
+        assert!(status_rows(parse(&facts).unwrap()).starts_with("Break Glass            disabled\nRoot Key"));
     }
 
     #[test]
     fn progress_of_disable_has_no_new_shares() {
-        let enable =
-            map(json!({"nonce": "x", "started": true, "n": 5, "t": 3, "progress": 1, "required": 3}));
-        assert!(progress_rows(&enable).ends_with("New Shares           5\nNew Threshold        3"));
-        assert!(progress_rows(&enable).contains("Recovery Progress    1/3"));
-        let disable =
-            map(json!({"nonce": "x", "started": true, "n": 0, "t": 0, "progress": 0, "required": 3}));
-        assert!(!progress_rows(&disable).contains("New Shares"));
+        let enable = json!({"nonce": "x", "started": true, "n": 5, "t": 3, "progress": 1, "required": 3});
+        assert!(
+            progress_rows(parse(&enable).unwrap())
+                .ends_with("New Shares           5\nNew Threshold        3")
+        );
+        assert!(progress_rows(parse(&enable).unwrap()).contains("Recovery Progress    1/3"));
+        let disable = json!({"nonce": "x", "started": true, "n": 0, "t": 0, "progress": 0, "required": 3});
+        assert!(!progress_rows(parse(&disable).unwrap()).contains("New Shares"));
     }
 
     #[test]
     fn new_shares_are_printed_like_those_of_init() {
-        let response = map(json!({"nonce": "x", "n": 2, "t": 2, "keys_base64": ["AA==", "AQ=="]}));
-        let text = completed("enable", &response);
+        let response = json!({"nonce": "x", "n": 2, "t": 2, "keys_base64": ["AA==", "AQ=="]});
+        let text = completed("enable", parse(&response).unwrap());
         let start = "Break-Glass Key 1: AA==\nBreak-Glass Key 2: AQ==\n\nOperation nonce: x\n\nBreak glass enabled with 2";
         assert!(text.starts_with(start), "{text}");
-        assert!(!completed("disable", &response).contains("AA=="));
+        assert!(!completed("disable", parse(&response).unwrap()).contains("AA=="));
     }
 }

@@ -2,13 +2,14 @@
 
 use std::time::{Duration, Instant};
 
-use serde_json::{Map, Value, json};
+use keystead_client::documents::{ClusterUnseal, SealState, SealStatus, UnsealCandidate};
+use serde_json::{Value, json};
 
 use super::{
     super::status::SealAndLeaderStatus,
     unseal::{self, UnsealFlags},
 };
-use crate::cli::{Context, Document, Error, Format, Invocation, Outcome, Session, exit, output};
+use crate::cli::{Context, Document, Error, Format, Invocation, Outcome, Session, exit, output, response};
 
 /// Exit code of the command if a member is still sealed.
 pub const STILL_SEALED: i32 = 2;
@@ -20,14 +21,14 @@ const MEMBERS: &str = "sys/unseal-members";
 
 /// Runs `operator unseal -cluster`, which unseals all members with one set of key shares.
 pub fn run(invocation: &mut Invocation<'_, '_>, flags: &UnsealFlags, session: &Session) -> Outcome {
-    let status = collect(invocation, flags, session)?;
-    let Some(cluster_unseal) = status.cluster_unseal().cloned() else {
-        if status.is_sealed() {
+    let mut status = collect(invocation, flags, session)?;
+    let Some(ClusterUnseal { members: listed, nonce }) = status.seal.cluster_unseal.take() else {
+        if status.seal.sealed {
             // The share was accepted, and more are needed.
-            let code = if status.progress().0 > 0 { 0 } else { STILL_SEALED };
+            let code = if status.seal.progress > 0 { 0 } else { STILL_SEALED };
             return status.print(invocation).and(exit(code));
         }
-        let (given, needed) = status.progress();
+        let (given, needed) = (status.seal.progress, status.seal.threshold);
         invocation.ui.warn(&format!(
             "{given} of {needed} shares were entered. The last one also shows the other members."
         ));
@@ -36,13 +37,12 @@ pub fn run(invocation: &mut Invocation<'_, '_>, flags: &UnsealFlags, session: &S
             .and(exit(STILL_SEALED))
             .map_err(|error| error.with_code(STILL_SEALED));
     };
-    let nonce = cluster_unseal.get("nonce").cloned().unwrap_or_default();
-    let shown = match status.is_sealed() {
+    let shown = match status.seal.sealed {
         true => wait_for_members(invocation, session, &nonce)?,
-        false => members(&cluster_unseal),
+        false => listed,
     };
     let sealed: Vec<&str> =
-        shown.iter().filter(|m| text(m, "state") == "sealed").map(|m| text(m, "node_id")).collect();
+        shown.iter().filter(|m| m.state == SealState::Sealed).map(|m| m.node_id.as_str()).collect();
     if sealed.is_empty() {
         return print(invocation, &shown);
     }
@@ -56,15 +56,15 @@ pub fn run(invocation: &mut Invocation<'_, '_>, flags: &UnsealFlags, session: &S
     let body = json!({ "nonce": nonce, "members": sealed });
     let response =
         session.raw_json("PUT", MEMBERS, Some(&body)).context("Error unsealing the other members")?;
-    print(invocation, &members(response.as_object().unwrap_or(&Map::new())))
+    print(invocation, &members(&response)?)
 }
 
 /// Waits until the node is unsealed, and then returns the list of the other members.
 fn wait_for_members(
     invocation: &mut Invocation<'_, '_>,
     session: &Session,
-    nonce: &Value,
-) -> Outcome<Vec<Map<String, Value>>> {
+    nonce: &str,
+) -> Outcome<Vec<UnsealCandidate>> {
     invocation.ui.warn(&format!(
         "The shares are complete and this node is unsealing. Waiting for up to {} minutes.",
         UNSEAL_TIMEOUT.as_secs() / 60
@@ -74,7 +74,7 @@ fn wait_for_members(
     let deadline = Instant::now() + UNSEAL_TIMEOUT;
     loop {
         match session.raw_json("PUT", MEMBERS, Some(&body)) {
-            Ok(response) => return Ok(members(response.as_object().unwrap_or(&Map::new()))),
+            Ok(response) => return members(&response),
             Err(error) if !error.is_sealed() => {
                 return Err(Error::api("Error asking for the other members", &error));
             }
@@ -98,13 +98,13 @@ fn collect(
         return unseal::enter(invocation, flags, session, "");
     }
     let status = session.raw_json("GET", "sys/seal-status", None).context("Error checking seal status")?;
-    let number = |key: &str| status.get(key).and_then(Value::as_u64).unwrap_or(0);
-    let (mut entered, threshold) = (number("progress"), number("t"));
+    let status: SealStatus = response::read(&status)?;
+    let (mut entered, threshold) = (status.progress, status.threshold);
     loop {
         let name = format!("{} {} of {threshold}", unseal::key_name_of(&status), entered + 1);
         let status = unseal::enter(invocation, flags, session, &name)?;
-        let before = std::mem::replace(&mut entered, status.progress().0);
-        if entered == 0 || status.cluster_unseal().is_some() {
+        let before = std::mem::replace(&mut entered, status.seal.progress);
+        if entered == 0 || status.seal.cluster_unseal.is_some() {
             return Ok(status);
         }
         if entered == before {
@@ -127,23 +127,17 @@ fn confirm(invocation: &mut Invocation<'_, '_>, list: &str, sealed: &[&str]) -> 
     invocation.ask_yes_or_no(&question)
 }
 
-fn members(cluster_unseal: &Map<String, Value>) -> Vec<Map<String, Value>> {
-    let members = cluster_unseal.get("members").and_then(Value::as_array);
-    members.into_iter().flatten().filter_map(Value::as_object).cloned().collect()
+fn members(sent: &Value) -> Outcome<Vec<UnsealCandidate>> {
+    Ok(response::read::<ClusterUnseal>(sent)?.members)
 }
 
-fn text<'m>(member: &'m Map<String, Value>, key: &str) -> &'m str {
-    member.get(key).and_then(Value::as_str).unwrap_or_default()
-}
-
-fn table(members: &[Map<String, Value>]) -> String {
-    let row = |member: &Map<String, Value>| {
-        let (address, listed) = (text(member, "cluster_address"), text(member, "listed_address"));
+fn table(members: &[UnsealCandidate]) -> String {
+    let row = |member: &UnsealCandidate| {
+        let UnsealCandidate { cluster_address: address, listed_address: listed, state, why, .. } = member;
         let address =
-            if address == listed { address.to_owned() } else { format!("{address} (joined as {listed})") };
-        let state = [text(member, "state"), text(member, "why")].map(str::to_owned);
-        let state = state.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join(": ");
-        vec![text(member, "node_id").to_owned(), address, text(member, "fingerprint").to_owned(), state]
+            if address == listed { address.clone() } else { format!("{address} (joined as {listed})") };
+        let state = if why.is_empty() { state.to_string() } else { format!("{state}: {why}") };
+        vec![member.node_id.clone(), address, member.fingerprint.clone(), state]
     };
     output::table(
         &["Node", "Address", "Key (SHA-256)", "State"],
@@ -152,9 +146,9 @@ fn table(members: &[Map<String, Value>]) -> String {
 }
 
 /// Prints the members. The exit code is 0 if all are unsealed.
-fn print(invocation: &mut Invocation<'_, '_>, members: &[Map<String, Value>]) -> Outcome {
+fn print(invocation: &mut Invocation<'_, '_>, members: &[UnsealCandidate]) -> Outcome {
     let code =
-        if members.iter().all(|member| text(member, "state") == "unsealed") { 0 } else { STILL_SEALED };
+        if members.iter().all(|member| member.state == SealState::Unsealed) { 0 } else { STILL_SEALED };
     let (ui, format) = invocation.printer();
     if format == Format::Table {
         match members.is_empty() {
@@ -164,8 +158,7 @@ fn print(invocation: &mut Invocation<'_, '_>, members: &[Map<String, Value>]) ->
         }
         return exit(code);
     }
-    let members: Vec<Value> = members.iter().cloned().map(Value::Object).collect();
-    output::print(ui, format, Document::object([("members", Value::Array(members))])).and(exit(code))
+    output::print(ui, format, Document::object([("members", json!(members))])).and(exit(code))
 }
 
 #[cfg(test)]
@@ -185,7 +178,7 @@ Node    Address                                  Key (SHA-256)    State
 ----    -------                                  -------------    -----
 n2      10.0.0.2:8201                            ab               sealed
 n3      10.0.0.9:8201 (joined as 10.0.0.3:8201)  cd               unfit: no answer";
-        let shown = table(&members(cluster_unseal.as_object().unwrap()));
+        let shown = table(&members(&cluster_unseal).ok().unwrap());
         let squeezed = |text: &str| text.split_whitespace().map(str::to_owned).collect::<Vec<_>>();
         assert_eq!(squeezed(&shown), squeezed(expected));
     }

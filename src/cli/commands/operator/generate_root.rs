@@ -2,12 +2,15 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
+use keystead_client::documents::RootTokenStatus;
 use serde_json::{Value, json};
 use zeroize::Zeroizing;
 
 use super::{Prompt, enter_key, init::pgp_key, wipe};
 use crate::{
-    cli::{Context, Document, Error, Format, Invocation, Outcome, Session, flags, output, ui::wrap},
+    cli::{
+        Context, Document, Error, Format, Invocation, Outcome, Session, flags, output, response, ui::wrap,
+    },
     token::random_otp,
 };
 
@@ -49,16 +52,17 @@ pub fn run(invocation: &mut Invocation<'_, '_>, flags: &GenerateRootFlags) -> Ou
     }
     let status = session.raw_json("GET", ATTEMPT, None).context("Error getting root generation status")?;
     if flags.status {
-        return print(invocation, &status);
+        return response::print(invocation, &status, rows);
     }
-    if status["started"] != true {
+    let status: RootTokenStatus<'_> = response::read(&status)?;
+    if !status.started {
         let program = invocation.program.command();
         let text = format!(
             "No root generation is in progress. Start a root generation by running \"{program} operator generate-root -init\"."
         );
         return Err(Error::new(text));
     }
-    let running = status["nonce"].as_str().unwrap_or_default();
+    let running = &status.nonce;
     let prompt = Prompt {
         operation: "Operation",
         key: "Unseal Key or Recovery Key",
@@ -68,7 +72,7 @@ pub fn run(invocation: &mut Invocation<'_, '_>, flags: &GenerateRootFlags) -> Ou
     let response = enter_key(invocation, &prompt, "Error posting unseal key", |body| {
         session.raw_json("PUT", "sys/generate-root/update", Some(body))
     })?;
-    print(invocation, &response)
+    response::print(invocation, &response, rows)
 }
 
 fn begin(invocation: &mut Invocation<'_, '_>, flags: &GenerateRootFlags, session: &Session) -> Outcome {
@@ -84,7 +88,7 @@ fn begin(invocation: &mut Invocation<'_, '_>, flags: &GenerateRootFlags, session
                     value to decode the resulting root token, so keep it safe.";
         invocation.ui.warn(&wrap(text, 0));
     }
-    print(invocation, &status)
+    response::print(invocation, &status, rows)
 }
 
 fn decode(invocation: &mut Invocation<'_, '_>, flags: &GenerateRootFlags) -> Outcome {
@@ -126,49 +130,27 @@ fn print_value(invocation: &mut Invocation<'_, '_>, name: &'static str, value: &
     output::print(ui, format, Document::object([(name, Value::from(value))]))
 }
 
-fn print(invocation: &mut Invocation<'_, '_>, status: &Value) -> Outcome {
-    let (ui, format) = invocation.printer();
-    if format == Format::Table {
-        ui.output(&rows(status));
-        return Ok(());
-    }
-    let fields = [
-        "nonce",
-        "started",
-        "progress",
-        "required",
-        "complete",
-        "encoded_token",
-        "encoded_root_token",
-        "pgp_fingerprint",
-        "otp",
-        "otp_length",
-    ];
-    let fields = fields.map(|key| (key, status.get(key).cloned().unwrap_or_default()));
-    output::print(ui, format, Document::object(fields))
-}
-
-fn rows(status: &Value) -> String {
-    let text = |key: &str| status.get(key).map(output::format_go).unwrap_or_default();
+fn rows(status: RootTokenStatus<'_>) -> String {
     let mut rows = vec![
-        ("Nonce", text("nonce")),
-        ("Started", text("started")),
-        ("Progress", format!("{}/{}", text("progress"), text("required"))),
-        ("Complete", text("complete")),
+        ("Nonce", status.nonce),
+        ("Started", status.started.to_string()),
+        ("Progress", format!("{}/{}", status.progress, status.required)),
+        ("Complete", status.complete.to_string()),
     ];
     let optional = [
-        ("PGP Fingerprint", "pgp_fingerprint"),
-        ("OTP", "otp"),
-        ("OTP Length", "otp_length"),
-        ("Encoded Token", "encoded_token"),
+        ("PGP Fingerprint", status.pgp_fingerprint),
+        ("OTP", status.otp.to_owned()),
+        ("OTP Length", status.otp_length.to_string()),
+        ("Encoded Token", status.encoded_token.to_owned()),
     ];
-    let given = optional.map(|(name, key)| (name, text(key))).into_iter();
-    rows.extend(given.filter(|(_, value)| !value.is_empty()));
+    rows.extend(optional.into_iter().filter(|(_, value)| !value.is_empty()));
     output::key_value_rows(rows)
 }
 
 #[cfg(test)]
 mod tests {
+    use keystead_client::documents::parse;
+
     use super::*;
 
     #[test]
@@ -193,6 +175,6 @@ Progress      0/2
 Complete      false
 OTP           o
 OTP Length    28";
-        assert_eq!(rows(&status), expected);
+        assert_eq!(rows(parse(&status).unwrap()), expected);
     }
 }

@@ -2,12 +2,13 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use keystead_client::documents::{InitKeys, SealStatus};
 use serde_json::{Value, json};
 
 use crate::{
     cli::{
         CommaList, Context, Document, Format, Invocation, Outcome, Session, data, exit, flags, output,
-        ui::wrap,
+        response, ui::wrap,
     },
     core::node::REACHES_NO_MEMBER,
 };
@@ -42,11 +43,11 @@ pub fn run(invocation: &mut Invocation<'_, '_>, flags: &InitFlags) -> Outcome {
     if flags.status {
         return print_status(invocation, &session);
     }
+    let status: SealStatus = response::read(&status)?;
     confirm_isolated_node(invocation, flags, &status)?;
-    let recovery = status.get("recovery_seal").and_then(Value::as_bool).unwrap_or(false);
-    let body = body(flags, recovery)?;
+    let body = body(flags, status.recovery_seal)?;
     let response = session.raw_json("PUT", "sys/init", Some(&body)).context("Error initializing")?;
-    let keys = InitKeys::of(flags, &response);
+    let keys = NewVault::of(flags, response::read(&response)?);
     if invocation.format == Format::Table {
         let text = keys.text(invocation.program.command());
         invocation.ui.output(&text);
@@ -61,9 +62,12 @@ pub fn run(invocation: &mut Invocation<'_, '_>, flags: &InitFlags) -> Outcome {
 ///
 /// Asks for confirmation only on a terminal.
 /// A script may initialize the first node before it starts the others.
-fn confirm_isolated_node(invocation: &mut Invocation<'_, '_>, flags: &InitFlags, status: &Value) -> Outcome {
-    let warnings = status.get("warnings").and_then(Value::as_array).into_iter().flatten();
-    let mut warnings = warnings.filter_map(Value::as_str);
+fn confirm_isolated_node(
+    invocation: &mut Invocation<'_, '_>,
+    flags: &InitFlags,
+    status: &SealStatus,
+) -> Outcome {
+    let mut warnings = status.warnings.iter();
     let Some(warning) = warnings.find(|warning| warning.contains(REACHES_NO_MEMBER)) else { return Ok(()) };
     invocation.ui.warn(&wrap(&format!("WARNING! {warning}"), 0));
     invocation.confirm(flags.yes, "This initializes a new, empty vault.")
@@ -166,8 +170,8 @@ pub(super) fn pgp_key(file: &str) -> Result<String, String> {
 }
 
 /// The keys in the response to `sys/init`. This memory is not zeroized before the process ends.
-struct InitKeys<'a> {
-    response: &'a Value,
+struct NewVault<'a> {
+    keys: InitKeys<'a>,
     shares: i64,
     threshold: i64,
     recovery_shares: i64,
@@ -175,19 +179,18 @@ struct InitKeys<'a> {
     break_glass_threshold: i64,
 }
 
-impl<'a> InitKeys<'a> {
-    fn of(flags: &InitFlags, response: &'a Value) -> InitKeys<'a> {
-        let count =
-            |list: &str| response.get(list).and_then(Value::as_array).map_or(0, |keys| keys.len() as i64);
+impl<'a> NewVault<'a> {
+    fn of(flags: &InitFlags, keys: InitKeys<'a>) -> NewVault<'a> {
         let threshold = |given: i64, shares: i64| match given {
             _ if shares == 0 => 0,
             0 => 3,
             threshold => threshold,
         };
-        let (shares, recovery_shares) = (count("keys"), count("recovery_keys"));
-        let break_glass = count("break_glass_keys");
-        InitKeys {
-            response,
+        let (shares, recovery_shares) =
+            (keys.keys.len() as i64, keys.recovery_keys.as_ref().map_or(0, Vec::len) as i64);
+        let break_glass = keys.break_glass_keys.len() as i64;
+        NewVault {
+            keys,
             shares,
             threshold: threshold(flags.key_threshold, shares),
             recovery_shares,
@@ -196,48 +199,39 @@ impl<'a> InitKeys<'a> {
         }
     }
 
-    fn list(&self, key: &str) -> Value {
-        self.response.get(key).filter(|list| list.is_array()).cloned().unwrap_or_else(|| json!([]))
-    }
-
-    fn root_token(&self) -> &str {
-        self.response.get("root_token").and_then(Value::as_str).unwrap_or_default()
-    }
-
     fn document(&self) -> Document {
+        let keys = &self.keys;
         let mut fields = vec![
-            ("unseal_keys_b64", self.list("keys_base64")),
-            ("unseal_keys_hex", self.list("keys")),
+            ("unseal_keys_b64", json!(keys.keys_base64)),
+            ("unseal_keys_hex", json!(keys.keys)),
             ("unseal_shares", self.shares.into()),
             ("unseal_threshold", self.threshold.into()),
-            ("recovery_keys_b64", self.list("recovery_keys_base64")),
-            ("recovery_keys_hex", self.list("recovery_keys")),
+            ("recovery_keys_b64", json!(keys.recovery_keys_base64.as_deref().unwrap_or_default())),
+            ("recovery_keys_hex", json!(keys.recovery_keys.as_deref().unwrap_or_default())),
             ("recovery_keys_shares", self.recovery_shares.into()),
             ("recovery_keys_threshold", self.recovery_threshold.into()),
-            ("root_token", self.root_token().into()),
+            ("root_token", keys.root_token.into()),
         ];
         // These fields do not exist in Vault, so they are omitted without break-glass keys.
-        for (name, list) in [
-            ("break_glass_keys_b64", "break_glass_keys_base64"),
-            ("break_glass_keys_hex", "break_glass_keys"),
-        ] {
-            fields.extend(self.response.get(list).map(|keys| (name, keys.clone())));
+        if !keys.break_glass_keys.is_empty() {
+            fields.push(("break_glass_keys_b64", json!(keys.break_glass_keys_base64)));
+            fields.push(("break_glass_keys_hex", json!(keys.break_glass_keys)));
         }
         Document::object(fields)
     }
 
     fn text(&self, program: &str) -> String {
         let mut lines = Vec::new();
-        for (title, key) in [
-            ("Unseal", "keys_base64"),
-            ("Recovery", "recovery_keys_base64"),
-            ("Break-Glass", "break_glass_keys_base64"),
+        for (title, shares) in [
+            ("Unseal", self.keys.keys_base64.as_slice()),
+            ("Recovery", self.keys.recovery_keys_base64.as_deref().unwrap_or_default()),
+            ("Break-Glass", self.keys.break_glass_keys_base64.as_slice()),
         ] {
-            for (at, share) in self.list(key).as_array().into_iter().flatten().enumerate() {
-                lines.push(format!("{title} Key {}: {}", at + 1, output::format_go(share)));
+            for (at, share) in shares.iter().enumerate() {
+                lines.push(format!("{title} Key {}: {share}", at + 1));
             }
         }
-        lines.push(format!("\nInitial Root Token: {}\n", self.root_token()));
+        lines.push(format!("\nInitial Root Token: {}\n", self.keys.root_token));
         let (shares, threshold) = (self.shares, self.threshold);
         if shares > 0 {
             lines.push(wrap(
@@ -288,13 +282,15 @@ impl<'a> InitKeys<'a> {
 
 #[cfg(test)]
 mod tests {
+    use keystead_client::documents::parse;
+
     use super::*;
 
     #[test]
     fn json_fields_have_the_order_of_vault() {
         let response = json!({"keys": ["00", "01"], "keys_base64": ["AA==", "AQ=="], "root_token": "s.r"});
-        let keys = InitKeys {
-            response: &response,
+        let keys = NewVault {
+            keys: parse(&response).unwrap(),
             shares: 2,
             threshold: 2,
             recovery_shares: 0,

@@ -1,9 +1,9 @@
 //! `operator key-status` and `operator rotate`.
 
-use serde_json::{Map, Value};
+use keystead_client::documents::BarrierKeyStatus;
 
 use crate::{
-    cli::{Context, Document, Format, Invocation, Outcome, Session, output},
+    cli::{Context, Format, Invocation, Outcome, Session, output, response},
     logical::Timestamp,
 };
 
@@ -26,30 +26,22 @@ pub fn rotate(invocation: &mut Invocation<'_, '_>) -> Outcome {
 
 fn show(invocation: &mut Invocation<'_, '_>, session: &Session) -> Outcome {
     let response = session.read("sys/key-status", &[]).context("Error reading key status")?;
-    let status = response.and_then(|secret| secret.data).unwrap_or_default();
-    let (ui, format) = invocation.printer();
-    if format == Format::Table {
-        ui.output(&table(&status));
-        return Ok(());
-    }
-    let fields = ["term", "install_time", "encryptions"];
-    let fields = fields.map(|key| (key, status.get(key).cloned().unwrap_or_default()));
-    output::print(ui, format, Document::object(fields))
+    response::print(invocation, &response::data_of(response), table)
 }
 
-fn table(status: &Map<String, Value>) -> String {
-    let text = |key: &str| status.get(key).map(output::format_go).unwrap_or_default();
-    let installed =
-        Timestamp::parse(&text("install_time")).map_or(text("install_time"), |time| time.rfc822());
+fn table(status: BarrierKeyStatus) -> String {
+    let installed = Timestamp::parse(&status.install_time).map_or(status.install_time, |time| time.rfc822());
     output::key_value_rows([
-        ("Key Term", text("term")),
+        ("Key Term", status.term.to_string()),
         ("Install Time", installed),
-        ("Encryption Count", text("encryptions")),
+        ("Encryption Count", status.encryptions.to_string()),
     ])
 }
 
 #[cfg(test)]
 mod tests {
+    use keystead_client::documents::parse;
+
     use super::*;
 
     #[test]
@@ -57,7 +49,7 @@ mod tests {
         let status =
             serde_json::json!({"term": 1, "install_time": "2026-11-22T10:55:00.1Z", "encryptions": 168});
         assert_eq!(
-            table(status.as_object().unwrap()),
+            table(parse(&status).unwrap()),
             "Key Term            1\nInstall Time        22 Nov 26 10:55 UTC\nEncryption Count    168"
         );
     }

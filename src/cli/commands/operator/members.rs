@@ -1,9 +1,10 @@
 //! `operator members`.
 
+use keystead_client::documents::{HaNode, HaStatus};
 use serde_json::Value;
 
 use crate::{
-    cli::{Context, Document, Format, Invocation, Outcome, output},
+    cli::{Context, Document, Format, Invocation, Outcome, output, response},
     logical::Timestamp,
 };
 
@@ -12,29 +13,36 @@ pub fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
     invocation.expect_args(0)?;
     let session = invocation.session()?;
     let response = session.raw_json("GET", "sys/ha-status", None).context("Error reading HA status")?;
-    let nodes = response.get("nodes").or_else(|| response.get("data")?.get("nodes"));
-    let nodes = nodes.and_then(Value::as_array).cloned().unwrap_or_default();
+    let sent = response.get("data").filter(|data| data.is_object()).unwrap_or(&response);
+    let HaStatus { nodes } = response::read(sent)?;
     let (ui, format) = invocation.printer();
     if format == Format::Table {
         ui.output(&table(&nodes));
         return Ok(());
     }
-    let nodes = nodes.iter().map(document).collect();
+    let nodes = nodes.into_iter().enumerate().map(|(at, node)| document(node, &sent["nodes"][at])).collect();
     output::print(ui, format, Document::object([("Nodes", Document::List(nodes))]))
 }
 
-fn table(nodes: &[Value]) -> String {
-    let in_zones = nodes.iter().any(|node| !text(node, "redundancy_zone").is_empty());
+fn table(nodes: &[HaNode]) -> String {
+    let in_zones = nodes.iter().any(|node| !node.redundancy_zone.is_empty());
     let mut header =
         vec!["Host Name", "API Address", "Cluster Address", "Active Node", "Version", "Upgrade Version"];
     header.extend(in_zones.then_some("Redundancy Zone"));
     header.push("Last Echo");
-    let row = |node: &Value| {
-        let fields =
-            ["hostname", "api_address", "cluster_address", "active_node", "version", "upgrade_version"];
-        let mut row = fields.map(|field| text(node, field)).to_vec();
-        row.extend(in_zones.then(|| text(node, "redundancy_zone")));
-        let echo = text(node, "last_echo");
+    let row = |node: &HaNode| {
+        let active = node.active_node.to_string();
+        let cells = [
+            &node.hostname,
+            &node.api_address,
+            &node.cluster_address,
+            &active,
+            &node.version,
+            &node.upgrade_version,
+        ];
+        let mut row = cells.map(String::clone).to_vec();
+        row.extend(in_zones.then(|| node.redundancy_zone.clone()));
+        let echo = node.last_echo.clone().unwrap_or_default();
         row.push(Timestamp::parse(&echo).map_or(echo, |time| time.whole_seconds()));
         row
     };
@@ -42,28 +50,25 @@ fn table(nodes: &[Value]) -> String {
 }
 
 /// Converts a node to a document: first Vault's fields, then the additional ones of the server.
-fn document(node: &Value) -> Document {
-    let always: [(&str, Value); 7] = [
-        ("hostname", "".into()),
-        ("api_address", "".into()),
-        ("cluster_address", "".into()),
-        ("active_node", false.into()),
-        ("last_echo", Value::Null),
-        ("version", "".into()),
-        ("upgrade_version", "".into()),
+fn document(node: HaNode, sent: &Value) -> Document {
+    let known: [(&str, Value); 7] = [
+        ("hostname", node.hostname.into()),
+        ("api_address", node.api_address.into()),
+        ("cluster_address", node.cluster_address.into()),
+        ("active_node", node.active_node.into()),
+        ("last_echo", node.last_echo.into()),
+        ("version", node.version.into()),
+        ("upgrade_version", node.upgrade_version.into()),
     ];
-    let known = always.iter().map(|(name, absent)| (*name, node.get(*name).unwrap_or(absent).clone()));
-    let others = node.as_object().into_iter().flatten();
-    let others = others.filter(|(name, _)| !always.iter().any(|(known, _)| known == name));
-    Document::object(known.chain(others.map(|(name, value)| (name.as_str(), value.clone()))))
-}
-
-fn text(node: &Value, field: &str) -> String {
-    node.get(field).filter(|value| !value.is_null()).map(output::format_go).unwrap_or_default()
+    let mut others = sent.as_object().cloned().unwrap_or_default();
+    others.retain(|name, _| known.iter().all(|(known, _)| known != name));
+    Document::object(known.map(|(name, value)| (name.to_owned(), value)).into_iter().chain(others))
 }
 
 #[cfg(test)]
 mod tests {
+    use keystead_client::documents::parse;
+
     use super::*;
     use serde_json::json;
 
@@ -80,6 +85,6 @@ Host Name    API Address    Cluster Address    Active Node    Version    Upgrade
 ---------    -----------    ---------------    -----------    -------    ---------------    ---------
 a            https://a      https://ac         true           1.16.3     1.16.3             n/a
 b            https://b      https://bc         false          1.16.3     1.16.3             2026-11-22T10:00:00Z";
-        assert_eq!(table(nodes.as_array().unwrap()), expected);
+        assert_eq!(table(&parse::<Vec<_>>(&nodes).unwrap()), expected);
     }
 }

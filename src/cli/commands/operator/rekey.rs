@@ -1,5 +1,6 @@
 //! `operator rekey`.
 
+use keystead_client::documents::{RekeyResult, RekeyStatus, VerificationResult, VerificationStatus};
 use serde_json::{Value, json};
 
 use super::{
@@ -7,21 +8,8 @@ use super::{
     init::{check_pgp_key_count, pgp_keys},
 };
 use crate::cli::{
-    CommaList, Context, Document, Error, Format, Invocation, Outcome, Session, flags, output, ui::wrap,
+    CommaList, Context, Error, Format, Invocation, Outcome, Session, flags, output, response, ui::wrap,
 };
-
-const STATUS: [&str; 10] = [
-    "nonce",
-    "started",
-    "t",
-    "n",
-    "progress",
-    "required",
-    "pgp_fingerprints",
-    "backup",
-    "verification_required",
-    "verification_nonce",
-];
 
 /// The kind of keys that `operator rekey` replaces.
 #[derive(Clone, Copy)]
@@ -95,7 +83,11 @@ pub fn run(invocation: &mut Invocation<'_, '_>, flags: &RekeyFlags) -> Outcome {
         (_, _, true, verify) => {
             let step = if verify { "verify" } else { "init" };
             let status = read(&session, &target.path(step))?;
-            if verify { print_verification(invocation, &status) } else { print(invocation, &status) }
+            if verify {
+                response::print(invocation, &status, verification_rows)
+            } else {
+                response::print(invocation, &status, rows)
+            }
         }
         (_, _, _, true) => verification(invocation, flags, &session, target),
         _ => update(invocation, flags, &session, target),
@@ -161,7 +153,7 @@ fn begin(
     if invocation.format == Format::Table {
         invocation.ui.output("");
     }
-    print(invocation, &status)
+    response::print(invocation, &status, rows)
 }
 
 /// Returns the nonce as a query parameter. It authorizes clients without a token.
@@ -192,7 +184,7 @@ fn restart_verification(
     let status = serde_json::from_slice(&response.body);
     let status =
         status.map_err(|error| format!("Error canceling rekey verification: invalid response: {error}"))?;
-    print_verification(invocation, &status)
+    response::print(invocation, &status, verification_rows)
 }
 
 fn update(
@@ -201,38 +193,24 @@ fn update(
     session: &Session,
     target: Target,
 ) -> Outcome {
-    let status = read(session, &target.path("init"))?;
-    if status["started"] != true {
+    let status: RekeyStatus = response::read(&read(session, &target.path("init"))?)?;
+    if !status.started {
         let program = invocation.program.command();
         let text =
             format!("No rekey is in progress. Start a rekey by running \"{program} operator rekey -init\".");
         return Err(Error::new(text));
     }
-    let running = status["nonce"].as_str().unwrap_or_default();
+    let running = &status.nonce;
     let prompt =
         Prompt { operation: "Rekey operation", key: target.share, running, nonce: flags.nonce.as_deref() };
     let response = enter_key(invocation, &prompt, "Error posting rekey key", |body| {
         session.raw_json("PUT", &target.path("update"), Some(body))
     })?;
-    if response["complete"] != true {
-        return print(invocation, &response);
+    if !response::read::<RekeyResult<'_>>(&response)?.complete {
+        return response::print(invocation, &response, rows);
     }
     warn(invocation, &response);
-    if invocation.format == Format::Table {
-        invocation.ui.output(&completed(&response, &status, target));
-        return Ok(());
-    }
-    let fields = [
-        "nonce",
-        "complete",
-        "keys",
-        "keys_base64",
-        "pgp_fingerprints",
-        "backup",
-        "verification_required",
-        "verification_nonce",
-    ];
-    print_fields(invocation, &response, &fields)
+    response::print(invocation, &response, |result| completed(result, &status, target))
 }
 
 fn verification(
@@ -242,24 +220,20 @@ fn verification(
     target: Target,
 ) -> Outcome {
     let path = target.path("verify");
-    let status = read(session, &path)?;
-    let running = status["nonce"].as_str().unwrap_or_default();
+    let status: VerificationStatus = response::read(&read(session, &path)?)?;
+    let running = &status.nonce;
     let prompt =
         Prompt { operation: "Rekey verification", key: target.share, running, nonce: flags.nonce.as_deref() };
     let response = enter_key(invocation, &prompt, "Error posting rekey verification key", |body| {
         session.raw_json("PUT", &path, Some(body))
     })?;
-    if response["complete"] != true {
-        return print_verification(invocation, &response);
+    if !response::read::<VerificationResult>(&response)?.complete {
+        return response::print(invocation, &response, verification_rows);
     }
     warn(invocation, &response);
-    if invocation.format != Format::Table {
-        return print_fields(invocation, &response, &["nonce", "complete"]);
-    }
     let text =
         "Rekey verification successful. The rekey operation is complete and the new keys are now active.";
-    invocation.ui.output(&wrap(text, 0));
-    Ok(())
+    response::print(invocation, &response, |_: VerificationResult| wrap(text, 0))
 }
 
 fn warn(invocation: &mut Invocation<'_, '_>, response: &Value) {
@@ -268,78 +242,47 @@ fn warn(invocation: &mut Invocation<'_, '_>, response: &Value) {
     invocation.ui.server_warnings(&warnings);
 }
 
-fn print_fields(invocation: &mut Invocation<'_, '_>, response: &Value, fields: &[&'static str]) -> Outcome {
-    let (ui, format) = invocation.printer();
-    let fields = fields.iter().map(|key| (*key, response.get(key).cloned().unwrap_or_default()));
-    output::print(ui, format, Document::object(fields))
-}
-
-fn print(invocation: &mut Invocation<'_, '_>, status: &Value) -> Outcome {
-    if invocation.format != Format::Table {
-        return print_fields(invocation, status, &STATUS);
-    }
-    invocation.ui.output(&rows(status));
-    Ok(())
-}
-
-fn print_verification(invocation: &mut Invocation<'_, '_>, status: &Value) -> Outcome {
-    if invocation.format != Format::Table {
-        return print_fields(invocation, status, &["nonce", "started", "t", "n", "progress"]);
-    }
-    invocation.ui.output(&verification_rows(status));
-    Ok(())
-}
-
-fn rows(status: &Value) -> String {
-    let text = |key: &str| status.get(key).map(output::format_go).unwrap_or_default();
-    if status["started"] != true {
+fn rows(status: RekeyStatus) -> String {
+    if !status.started {
         return output::key_value_rows([("Nonce", "n/a".to_owned()), ("Started", "false".to_owned())]);
     }
     let mut rows = vec![
-        ("Nonce", text("nonce")),
-        ("Started", text("started")),
-        ("Rekey Progress", format!("{}/{}", text("progress"), text("required"))),
-        ("New Shares", text("n")),
-        ("New Threshold", text("t")),
-        ("Verification Required", text("verification_required")),
+        ("Nonce", status.nonce),
+        ("Started", status.started.to_string()),
+        ("Rekey Progress", format!("{}/{}", status.progress, status.required)),
+        ("New Shares", status.shares.to_string()),
+        ("New Threshold", status.threshold.to_string()),
+        ("Verification Required", status.verification_required.to_string()),
     ];
-    if status["verification_nonce"].is_string() {
-        rows.push(("Verification Nonce", text("verification_nonce")));
-    }
-    if status["pgp_fingerprints"].is_array() {
-        rows.push(("PGP Fingerprints", text("pgp_fingerprints")));
-        rows.push(("Backup", text("backup")));
+    rows.extend(status.verification_nonce.map(|nonce| ("Verification Nonce", nonce)));
+    if let Some(fingerprints) = status.pgp_fingerprints {
+        rows.push(("PGP Fingerprints", format!("[{}]", fingerprints.join(" "))));
+        rows.push(("Backup", status.backup.to_string()));
     }
     output::key_value_rows(rows)
 }
 
-fn verification_rows(status: &Value) -> String {
-    let text = |key: &str| status.get(key).map(output::format_go).unwrap_or_default();
+fn verification_rows(status: VerificationStatus) -> String {
     output::key_value_rows([
-        ("Started", text("started")),
-        ("New Shares", text("n")),
-        ("New Threshold", text("t")),
-        ("Verification Nonce", text("nonce")),
-        ("Verification Progress", format!("{}/{}", text("progress"), text("t"))),
+        ("Started", status.started.to_string()),
+        ("New Shares", status.shares.to_string()),
+        ("New Threshold", status.threshold.to_string()),
+        ("Verification Nonce", status.nonce),
+        ("Verification Progress", format!("{}/{}", status.progress, status.threshold)),
     ])
 }
 
 /// Formats the result of a completed rekey.
 /// `status` is from before the last key and contains the numbers.
-fn completed(response: &Value, status: &Value, target: Target) -> String {
-    let text = |key: &str| response.get(key).map(output::format_go).unwrap_or_default();
-    let fingerprints = response["pgp_fingerprints"].as_array();
-    let keys = response["keys_base64"].as_array().into_iter().flatten().enumerate();
+fn completed(result: RekeyResult<'_>, status: &RekeyStatus, target: Target) -> String {
+    let fingerprints = result.pgp_fingerprints.unwrap_or_default();
     let mut lines = vec![String::new()];
-    lines.extend(keys.map(|(at, key)| {
-        let key = output::format_go(key);
-        match fingerprints.and_then(|all| all.get(at)).map(output::format_go) {
-            Some(fingerprint) => format!("Key {} fingerprint: {fingerprint}; value: {key}", at + 1),
-            None => format!("Key {}: {key}", at + 1),
-        }
+    lines.extend(result.keys_base64.iter().enumerate().map(|(at, key)| match fingerprints.get(at) {
+        Some(fingerprint) => format!("Key {} fingerprint: {fingerprint}; value: {key}", at + 1),
+        None => format!("Key {}: {key}", at + 1),
     }));
-    lines.push(format!("\nOperation nonce: {}\n", text("nonce")));
-    let (n, t, what) = (output::format_go(&status["n"]), output::format_go(&status["t"]), target.what);
+    lines.push(format!("\nOperation nonce: {}\n", result.nonce));
+    let (n, t, what) = (status.shares, status.threshold, target.what);
     let use_them = match what {
         "unseal" => format!(
             " When a node is re-sealed, restarted, or stopped, you must supply at least {t} of these keys to unseal it \
@@ -347,7 +290,7 @@ fn completed(response: &Value, status: &Value, target: Target) -> String {
         ),
         _ => String::new(),
     };
-    if response["verification_required"] != true {
+    if !result.verification_required {
         lines.push(wrap(
             &format!(
                 "Vault {what} keys rekeyed to {n} key shares and a key threshold of {t}. Please securely distribute the \
@@ -374,23 +317,29 @@ fn completed(response: &Value, status: &Value, target: Target) -> String {
         0,
     ));
     lines.push("\nThe current verification status, including initial nonce, is shown below.\n".to_owned());
-    lines.push(verification_rows(&json!({
-        "started": true,
-        "n": status["n"],
-        "t": status["t"],
-        "nonce": response["verification_nonce"],
-        "progress": 0,
-    })));
+    let nonce = result.verification_nonce.unwrap_or_default().to_owned();
+    lines.push(verification_rows(VerificationStatus {
+        nonce,
+        started: true,
+        threshold: t,
+        shares: n,
+        progress: 0,
+    }));
     lines.join("\n")
 }
 
 #[cfg(test)]
 mod tests {
+    use keystead_client::documents::parse;
+
     use super::*;
 
     #[test]
     fn progress_is_shown_only_after_the_start() {
-        assert_eq!(rows(&json!({ "started": false, "nonce": "" })), "Nonce      n/a\nStarted    false");
+        assert_eq!(
+            rows(parse(&json!({ "started": false, "nonce": "" })).unwrap()),
+            "Nonce      n/a\nStarted    false"
+        );
         let running = json!({
             "nonce": "x", "started": true, "n": 5, "t": 3, "progress": 1, "required": 2,
             "verification_required": false, "pgp_fingerprints": null,
@@ -402,7 +351,7 @@ Rekey Progress           1/2
 New Shares               5
 New Threshold            3
 Verification Required    false";
-        assert_eq!(rows(&running), expected);
+        assert_eq!(rows(parse(&running).unwrap()), expected);
     }
 
     #[test]
@@ -412,14 +361,14 @@ Verification Required    false";
         let status = json!({ "n": 2, "t": 2 });
         let mut response =
             json!({ "nonce": "x", "keys_base64": ["AA==", "AQ=="], "verification_required": false });
-        let text = completed(&response, &status, target);
+        let text = completed(parse(&response).unwrap(), &parse(&status).unwrap(), target);
         let start =
             "\nKey 1: AA==\nKey 2: AQ==\n\nOperation nonce: x\n\nVault unseal keys rekeyed to 2 key shares";
         assert!(text.starts_with(start), "{text}");
         response["verification_required"] = true.into();
         response["verification_nonce"] = "y".into();
         response["pgp_fingerprints"] = json!(["f1", "f2"]);
-        let text = completed(&response, &status, target);
+        let text = completed(parse(&response).unwrap(), &parse(&status).unwrap(), target);
         assert!(text.contains("Key 2 fingerprint: f2; value: AQ=="), "{text}");
         assert!(text.contains("_not_ valid until verification"), "{text}");
         assert!(text.ends_with("Verification Nonce       y\nVerification Progress    0/2"), "{text}");

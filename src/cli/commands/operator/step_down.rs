@@ -1,8 +1,8 @@
 //! `operator step-down` and `operator safe-to-stop`, which are useful before a node is stopped.
 
-use serde_json::{Map, Value};
+use keystead_client::documents::{SafeToStop, parse};
 
-use crate::cli::{Context, Document, Error, Format, Invocation, Outcome, exit, flags, output};
+use crate::cli::{Context, Document, Error, Format, Invocation, Outcome, exit, flags, output, response};
 
 pub fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
     invocation.expect_args(0)?;
@@ -28,37 +28,33 @@ pub fn safe_to_stop(invocation: &mut Invocation<'_, '_>, flags: &SafeToStopFlags
     let response = session
         .read("sys/ha/safe-to-stop", &query)
         .map_err(|error| Error::api("Error checking whether the node can be stopped", &error).with_code(1))?;
-    let data = response.and_then(|secret| secret.data).unwrap_or_default();
-    let Some(safe) = data.get("safe").and_then(Value::as_bool) else {
+    let data = response::data_of(response);
+    let Ok(safety) = parse::<SafeToStop>(&data) else {
         return Err(Error::new("The response does not tell whether the node can be stopped"));
     };
     let (ui, format) = invocation.printer();
     if format == Format::Table {
-        ui.output(&report(&data, safe));
+        ui.output(&report(&safety));
     } else {
-        output::print(ui, format, Document::Value(Value::Object(data)))?;
+        output::print(ui, format, Document::Value(data))?;
     }
-    exit(if safe { 0 } else { 2 })
+    exit(if safety.safe { 0 } else { 2 })
 }
 
-fn report(data: &Map<String, Value>, safe: bool) -> String {
-    let texts = |key: &str| -> Vec<String> {
-        data.get(key).and_then(Value::as_array).into_iter().flatten().map(output::format_go).collect()
-    };
-    let node = data.get("node_id").map(output::format_go).unwrap_or_default();
-    let leads = data.get("leader").and_then(Value::as_bool).unwrap_or(false);
-    let mut lines = vec![match (safe, leads) {
+fn report(safety: &SafeToStop) -> String {
+    let node = &safety.node_id;
+    let mut lines = vec![match (safety.safe, safety.leader) {
         (true, true) => {
             format!("{node} can be stopped. It is the leader and transfers leadership when it stops.")
         }
         (true, false) => format!("{node} can be stopped."),
         (false, _) => format!("{node} must not be stopped now:"),
     }];
-    match texts("reasons").as_slice() {
+    match safety.reasons.as_slice() {
         [only] => lines[0].push_str(&format!(" {only}.")),
         reasons => lines.extend(reasons.iter().map(|reason| format!("  * {reason}"))),
     }
-    lines.extend(texts("warnings").into_iter().map(|warning| format!("  Warning: {warning}")));
+    lines.extend(safety.warnings.iter().map(|warning| format!("  Warning: {warning}")));
     lines.join("\n")
 }
 
@@ -78,10 +74,10 @@ n1 must not be stopped now:
   * the quorum would be lost
   * all are sealed
   Warning: a disk hangs";
-        assert_eq!(report(data.as_object().unwrap(), false), expected);
+        assert_eq!(report(&parse(&data).unwrap()), expected);
         let data = json!({ "node_id": "n1", "leader": false, "safe": false, "reasons": ["it is full"] });
-        assert_eq!(report(data.as_object().unwrap(), false), "n1 must not be stopped now: it is full.");
+        assert_eq!(report(&parse(&data).unwrap()), "n1 must not be stopped now: it is full.");
         let data = json!({ "node_id": "n2", "leader": false, "safe": true, "reasons": [], "warnings": [] });
-        assert_eq!(report(data.as_object().unwrap(), true), "n2 can be stopped.");
+        assert_eq!(report(&parse(&data).unwrap()), "n2 can be stopped.");
     }
 }

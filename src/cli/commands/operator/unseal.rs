@@ -2,6 +2,7 @@
 
 use std::io::ErrorKind;
 
+use keystead_client::documents::{SealStatus, parse};
 use serde_json::{Value, json};
 use zeroize::Zeroizing;
 
@@ -36,7 +37,7 @@ pub fn run(invocation: &mut Invocation<'_, '_>, flags: &UnsealFlags) -> Outcome 
     let name = if invocation.args.is_empty() { key_name_of(&seal_status(&session)) } else { "" };
     // The exit code is 0 even if the node is still sealed, because the key was accepted.
     let status = enter(invocation, flags, &session, name)?;
-    let is_first = status.is_sealed() && status.progress().0 == 1;
+    let is_first = status.seal.sealed && status.seal.progress == 1;
     let printed = status.print(invocation);
     let code = invocation.report(printed);
     if is_first && invocation.format == Format::Table {
@@ -48,17 +49,17 @@ pub fn run(invocation: &mut Invocation<'_, '_>, flags: &UnsealFlags) -> Outcome 
     exit(code)
 }
 
-/// Returns the seal status of the node, or null if the node does not answer.
-fn seal_status(session: &Session) -> Value {
+/// Returns the seal status of the node, or an empty one if the node does not answer.
+fn seal_status(session: &Session) -> SealStatus {
     let status = session.preflight("sys/seal-status").ok();
-    status.and_then(|response| serde_json::from_slice(&response.body).ok()).unwrap_or_default()
+    status.and_then(|response| parse(&serde_json::from_slice(&response.body).ok()?).ok()).unwrap_or_default()
 }
 
 /// Tells a key holder who leaves the prompt how many keys the node has.
 fn leave(invocation: &mut Invocation<'_, '_>, session: &Session) -> Error {
     let status = seal_status(session);
-    let text = match (status["progress"].as_u64(), status["t"].as_u64()) {
-        (Some(entered @ 1..), Some(threshold)) => {
+    let text = match (status.progress, status.threshold) {
+        (entered @ 1.., threshold) => {
             format!("{entered} of {threshold} keys entered. The next key holder runs this command.")
         }
         _ => NO_KEY.to_owned(),
@@ -68,8 +69,8 @@ fn leave(invocation: &mut Invocation<'_, '_>, session: &Session) -> Error {
 }
 
 /// Returns the prompt's name for a key of this node: `Unseal Key` or `Break-Glass Key`.
-pub fn key_name_of(status: &Value) -> &'static str {
-    if status["break_glass"] == true { "Break-Glass Key" } else { "Unseal Key" }
+pub fn key_name_of(status: &SealStatus) -> &'static str {
+    if status.break_glass { "Break-Glass Key" } else { "Unseal Key" }
 }
 
 /// Reads one key share from the argument or the prompt, and sends it to the node (`sys/unseal`).

@@ -1,9 +1,10 @@
 //! `operator verify-share`.
 
-use serde_json::{Value, json};
+use keystead_client::documents::ShareFacts;
+use serde_json::json;
 
 use super::{retry_rejected_key, unseal::read_key, wipe};
-use crate::cli::{Document, Format, Invocation, Outcome, output};
+use crate::cli::{Invocation, Outcome, output, response};
 
 /// Runs `operator verify-share`, which checks a key share without unsealing.
 pub fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
@@ -17,19 +18,13 @@ pub fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
         wipe(body);
         Ok(response)
     })?;
-    let field = |name: &str| facts.get(name).cloned().unwrap_or_default();
-    let (ui, format) = invocation.printer();
-    if format != Format::Table {
-        let fields = ["valid", "kind", "number", "n", "t", "generation"];
-        return output::print(ui, format, Document::object(fields.map(|name| (name, field(name)))));
-    }
-    let text = |value: Value| output::format_go(&value);
-    ui.output(&output::key_value_rows([
-        ("Share", "good".to_owned()),
-        ("Kind", text(field("kind"))),
-        ("Number", format!("{} of {}", text(field("number")), text(field("n")))),
-        ("Threshold", text(field("t"))),
-        ("Generation", text(field("generation"))),
-    ]));
-    Ok(())
+    response::print(invocation, &facts, |facts: ShareFacts| {
+        output::key_value_rows([
+            ("Share", "good".to_owned()),
+            ("Kind", facts.kind),
+            ("Number", format!("{} of {}", facts.number, facts.shares)),
+            ("Threshold", facts.threshold.to_string()),
+            ("Generation", facts.generation.to_string()),
+        ])
+    })
 }

@@ -1,11 +1,10 @@
 //! `operator raft autopilot state`, `get-config` and `set-config`.
 
-use std::fmt::Write as _;
-
+use keystead_client::documents::{AutopilotServer, AutopilotSettings, AutopilotStatus};
 use serde::Serialize;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
-use crate::cli::{Context, Document, Format, GoDuration, Invocation, Outcome, data, flags, output};
+use crate::cli::{Context, Document, Format, GoDuration, Invocation, Outcome, data, flags, output, response};
 
 const CONFIG: &str = "sys/storage/raft/autopilot/configuration";
 
@@ -13,26 +12,25 @@ pub fn get_config(invocation: &mut Invocation<'_, '_>) -> Outcome {
     invocation.expect_args(0)?;
     let session = invocation.session()?;
     let response = session.read(CONFIG, &[]).context("Error fetching autopilot configuration")?;
-    let config = response.and_then(|secret| secret.data).unwrap_or_default();
+    let config = response::data_of(response);
     let (ui, format) = invocation.printer();
     if format != Format::Table {
-        return output::print(ui, format, Document::Value(Value::Object(config)));
+        return output::print(ui, format, Document::Value(config));
     }
-    ui.output(&config_table(&config));
+    ui.output(&config_table(response::read(&config)?));
     Ok(())
 }
 
-fn config_table(config: &Map<String, Value>) -> String {
+fn config_table(config: AutopilotSettings) -> String {
     let rows = [
-        ("Cleanup Dead Servers", "cleanup_dead_servers"),
-        ("Last Contact Threshold", "last_contact_threshold"),
-        ("Dead Server Last Contact Threshold", "dead_server_last_contact_threshold"),
-        ("Server Stabilization Time", "server_stabilization_time"),
-        ("Min Quorum", "min_quorum"),
-        ("Max Trailing Logs", "max_trailing_logs"),
+        ("Cleanup Dead Servers", config.cleanup_dead_servers.to_string()),
+        ("Last Contact Threshold", config.last_contact_threshold),
+        ("Dead Server Last Contact Threshold", config.dead_server_last_contact_threshold),
+        ("Server Stabilization Time", config.server_stabilization_time),
+        ("Min Quorum", config.min_quorum.to_string()),
+        ("Max Trailing Logs", config.max_trailing_logs.to_string()),
     ];
-    let row = |(name, key): (&str, &str)| vec![name.to_owned(), text(config, key)];
-    output::table(&["Key", "Value"], &rows.map(row))
+    output::table(&["Key", "Value"], &rows.map(|(name, value)| vec![name.to_owned(), value]))
 }
 
 flags! {
@@ -68,109 +66,87 @@ pub fn state(invocation: &mut Invocation<'_, '_>) -> Outcome {
     let response =
         session.read("sys/storage/raft/autopilot/state", &[]).context("Error checking autopilot state")?;
     let Some(state) = response.and_then(|secret| secret.data) else { return Ok(()) };
+    let state = response::read(&state.into())?;
     let (ui, format) = invocation.printer();
     if format != Format::Table {
-        return output::print(ui, format, state_document(&state));
+        return output::print(ui, format, state_document(state));
     }
-    ui.output(&state_text(&state));
+    ui.output(&state_text(state));
     Ok(())
 }
 
-fn text(map: &Map<String, Value>, key: &str) -> String {
-    map.get(key).filter(|value| !value.is_null()).map(output::format_go).unwrap_or_default()
-}
-
-fn names(state: &Map<String, Value>, key: &str) -> Vec<String> {
-    state.get(key).and_then(Value::as_array).into_iter().flatten().map(output::format_go).collect()
-}
-
-fn servers(state: &Map<String, Value>) -> impl Iterator<Item = (&String, &Map<String, Value>)> {
-    let servers = state.get("servers").and_then(Value::as_object).into_iter().flatten();
-    servers.filter_map(|(id, server)| Some((id, server.as_object()?)))
-}
-
-fn state_text(state: &Map<String, Value>) -> String {
-    let mut out = String::new();
-    for (label, key) in
-        [("Healthy:", "healthy"), ("Failure Tolerance:", "failure_tolerance"), ("Leader:", "leader")]
-    {
-        let _ = writeln!(out, "{label:<33}{}", text(state, key));
+fn state_text(state: AutopilotStatus) -> String {
+    let mut lines = vec![
+        format!("{:<33}{}", "Healthy:", state.healthy),
+        format!("{:<33}{}", "Failure Tolerance:", state.failure_tolerance),
+        format!("{:<33}{}", "Leader:", state.leader),
+    ];
+    let non_voters = state.non_voters.filter(|names| !names.is_empty()).map(|names| ("Non Voters:", names));
+    for (label, names) in std::iter::once(("Voters:", state.voters)).chain(non_voters) {
+        lines.push(label.to_owned());
+        lines.extend(names.iter().map(|name| format!("   {name}")));
     }
-    for (label, key) in [("Voters:", "voters"), ("Non Voters:", "non_voters")] {
-        let names = names(state, key);
-        if key == "voters" || !names.is_empty() {
-            let _ = writeln!(out, "{label}");
-            for name in names {
-                let _ = writeln!(out, "   {name}");
-            }
-        }
-    }
-    out.push_str("Servers:\n");
-    for (id, server) in servers(state) {
-        let _ = writeln!(out, "   {id}");
-        for (label, key) in [
-            ("Name:", "name"),
-            ("Address:", "address"),
-            ("Status:", "status"),
-            ("Node Status:", "node_status"),
-            ("Healthy:", "healthy"),
-            ("Last Contact:", "last_contact"),
-            ("Last Term:", "last_term"),
-            ("Last Index:", "last_index"),
-            ("Version:", "version"),
-            ("Upgrade Version:", "upgrade_version"),
-            ("Redundancy Zone:", "redundancy_zone"),
-            ("Node Type:", "node_type"),
+    lines.push("Servers:".to_owned());
+    for (id, server) in state.servers {
+        lines.push(format!("   {id}"));
+        for (label, value) in [
+            ("Name:", server.name),
+            ("Address:", server.address),
+            ("Status:", server.status),
+            ("Node Status:", server.node_status),
+            ("Healthy:", server.healthy.to_string()),
+            ("Last Contact:", server.last_contact),
+            ("Last Term:", server.last_term.to_string()),
+            ("Last Index:", server.last_index.to_string()),
+            ("Version:", server.version),
+            ("Upgrade Version:", server.upgrade_version),
+            ("Redundancy Zone:", server.redundancy_zone),
+            ("Node Type:", server.node_type.unwrap_or_default()),
         ] {
-            let value = text(server, key);
-            if !value.is_empty() || key == "version" {
-                let _ = writeln!(out, "      {label:<19}{value}");
+            if !value.is_empty() || label == "Version:" {
+                lines.push(format!("      {label:<19}{value}"));
             }
         }
     }
-    out.trim_end().to_owned()
+    lines.join("\n").trim_end().to_owned()
 }
 
 /// Converts the autopilot state to a document with the field names of Vault's JSON output.
-fn state_document(state: &Map<String, Value>) -> Document {
-    let value = |map: &Map<String, Value>, key: &str| map.get(key).cloned().unwrap_or_default();
-    let string = |map: &Map<String, Value>, key: &str| Value::from(text(map, key));
-    let server = |server: &Map<String, Value>| {
-        let fields = [
-            ("ID", "id"),
-            ("Name", "name"),
-            ("Address", "address"),
-            ("NodeStatus", "node_status"),
-            ("LastContact", "last_contact"),
-            ("LastTerm", "last_term"),
-            ("LastIndex", "last_index"),
-            ("Healthy", "healthy"),
-            ("StableSince", "stable_since"),
-            ("Status", "status"),
-            ("Version", "version"),
-            ("UpgradeVersion", "upgrade_version"),
-            ("NodeType", "node_type"),
-        ];
-        Document::object(fields.map(|(name, key)| match name {
-            "UpgradeVersion" | "Version" => (name, string(server, key)),
-            _ => (name, value(server, key)),
-        }))
+fn state_document(state: AutopilotStatus) -> Document {
+    let server = |server: AutopilotServer| {
+        Document::object([
+            ("ID", Value::from(server.id)),
+            ("Name", server.name.into()),
+            ("Address", server.address.into()),
+            ("NodeStatus", server.node_status.into()),
+            ("LastContact", server.last_contact.into()),
+            ("LastTerm", server.last_term.into()),
+            ("LastIndex", server.last_index.into()),
+            ("Healthy", server.healthy.into()),
+            ("StableSince", server.stable_since.into()),
+            ("Status", server.status.into()),
+            ("Version", server.version.into()),
+            ("UpgradeVersion", server.upgrade_version.into()),
+            ("NodeType", server.node_type.into()),
+        ])
     };
-    let servers = servers(state).map(|(id, fields)| (id.clone(), server(fields)));
+    let servers = state.servers.into_iter().map(|(id, fields)| (id, server(fields)));
     Document::object([
-        ("Healthy", Document::Value(value(state, "healthy"))),
-        ("FailureTolerance", Document::Value(value(state, "failure_tolerance"))),
+        ("Healthy", Document::from(state.healthy)),
+        ("FailureTolerance", state.failure_tolerance.into()),
         ("Servers", Document::object(servers)),
-        ("Leader", Document::Value(value(state, "leader"))),
-        ("Voters", Document::Value(value(state, "voters"))),
-        ("NonVoters", Document::Value(value(state, "non_voters"))),
-        ("Upgrade", Document::Value(Value::Null)),
-        ("OptimisticFailureTolerance", Document::Value(value(state, "optimistic_failure_tolerance"))),
+        ("Leader", state.leader.into()),
+        ("Voters", state.voters.into()),
+        ("NonVoters", state.non_voters.into()),
+        ("Upgrade", Value::Null.into()),
+        ("OptimisticFailureTolerance", state.optimistic_failure_tolerance.into()),
     ])
 }
 
 #[cfg(test)]
 mod tests {
+    use keystead_client::documents::parse;
+
     use super::*;
     use serde_json::json;
 
@@ -204,7 +180,7 @@ Servers:
       Last Index:        33
       Version:           1.16.3
       Node Type:         voter";
-        assert_eq!(state_text(state.as_object().unwrap()), expected);
+        assert_eq!(state_text(parse(&state).unwrap()), expected);
     }
 
     #[test]
@@ -223,6 +199,6 @@ Dead Server Last Contact Threshold    24h0m0s
 Server Stabilization Time             10s
 Min Quorum                            0
 Max Trailing Logs                     1000";
-        assert_eq!(config_table(config.as_object().unwrap()), expected);
+        assert_eq!(config_table(parse(&config).unwrap()), expected);
     }
 }

@@ -1,8 +1,9 @@
 //! `operator raft key-status` and `operator raft rotate-keys`.
 
-use serde_json::{Map, Value, json};
+use keystead_client::documents::ClusterKeyStatus;
+use serde_json::json;
 
-use crate::cli::{Context, Document, Format, Invocation, Outcome, Session, flags, output};
+use crate::cli::{Context, Document, Format, Invocation, Outcome, Session, flags, output, response};
 
 const KEYS: &str = "sys/storage/raft/keys";
 const HOUR_S: u64 = 3_600;
@@ -37,41 +38,37 @@ pub fn rotate(invocation: &mut Invocation<'_, '_>, flags: &RotateFlags) -> Outco
 
 fn show(invocation: &mut Invocation<'_, '_>, session: &Session) -> Outcome {
     let response = session.read(KEYS, &[]).context("Error reading the members' keys")?;
-    let data = response.and_then(|secret| secret.data).unwrap_or_default();
+    let data = response::data_of(response);
     let (ui, format) = invocation.printer();
     if format != Format::Table {
-        return output::print(ui, format, Document::Value(Value::Object(data)));
+        return output::print(ui, format, Document::Value(data));
     }
-    ui.output(&table(&data));
+    ui.output(&table(response::read(&data)?));
     Ok(())
 }
 
-fn table(data: &Map<String, Value>) -> String {
-    let rows = |key: &str| data.get(key).and_then(Value::as_array).cloned().unwrap_or_default();
-    let text = |row: &Value, key: &str| row.get(key).map(output::format_go).unwrap_or_default();
-    let authorities = rows("authorities");
+fn table(ClusterKeyStatus { authorities, servers }: ClusterKeyStatus) -> String {
     let of_ca = authorities.iter().enumerate().map(|(at, ca)| {
         let state = match (at, authorities.len()) {
             (_, 1) => "current",
             (0, _) => "being replaced",
             _ => "next",
         };
-        vec!["CA".to_owned(), text(ca, "fingerprint"), age(ca), state.to_owned()]
+        vec!["CA".to_owned(), ca.fingerprint.clone(), age(ca.age), state.to_owned()]
     });
-    let servers = rows("servers");
-    let of_servers = servers.iter().map(|server| {
-        let state = match (text(server, "state"), text(server, "waits_for")) {
+    let of_servers = servers.into_iter().map(|server| {
+        let state = match (server.state, server.waits_for) {
             (state, why) if why.is_empty() => state,
             (state, why) => format!("{state}; waiting: {why}"),
         };
-        vec![text(server, "node_id"), text(server, "fingerprint"), age(server), state]
+        vec![server.node_id, server.fingerprint, age(server.age), state]
     });
     output::table(&["Node", "Key (SHA-256)", "Age", "State"], &of_ca.chain(of_servers).collect::<Vec<_>>())
 }
 
 /// Formats the age of a key in hours or days.
-fn age(row: &Value) -> String {
-    match row.get("age").and_then(Value::as_u64).unwrap_or(0) / HOUR_S {
+fn age(seconds: u64) -> String {
+    match seconds / HOUR_S {
         0 => "<1h".to_owned(),
         hours if hours < 48 => format!("{hours}h"),
         hours => format!("{}d", hours / 24),
@@ -80,6 +77,8 @@ fn age(row: &Value) -> String {
 
 #[cfg(test)]
 mod tests {
+    use keystead_client::documents::parse;
+
     use super::*;
 
     #[test]
@@ -98,6 +97,6 @@ CA      aa               3d     being replaced
 CA      bb               <1h    next
 n1      11               2h     current
 n2      22               2h     changing; waiting: it is sealed";
-        assert_eq!(table(data.as_object().unwrap()), expected);
+        assert_eq!(table(parse(&data).unwrap()), expected);
     }
 }

@@ -9,10 +9,12 @@ pub mod snapshot;
 
 use std::collections::BTreeSet;
 
+use keystead_client::documents::{MemberComparison, MemberDigest, RaftConfiguration, RaftServer};
 use serde_json::{Value, json};
 
 use crate::cli::{
     Context, Document, Error, Format, Invocation, Outcome, Session, confirm::YES, data, exit, flags, output,
+    response,
 };
 
 /// Checks that the number of arguments is in `allowed`. `expected` describes it in the error.
@@ -38,26 +40,21 @@ pub fn list_peers(invocation: &mut Invocation<'_, '_>) -> Outcome {
     if format != Format::Table {
         return secret.print(ui, format);
     }
-    let config = secret.data.as_ref().and_then(|data| data.get("config"));
-    let servers = config.and_then(|config| config.get("servers")).and_then(Value::as_array);
-    ui.output(&peers_table(servers.map(Vec::as_slice).unwrap_or_default()));
+    let RaftConfiguration { config } = response::read(&response::data_of(Some(secret)))?;
+    ui.output(&peers_table(config.servers));
     Ok(())
 }
 
-fn peers_table(servers: &[Value]) -> String {
-    let row = |server: &Value| {
-        let text = |key: &str| server.get(key).map(output::format_go).unwrap_or_default();
-        let leads = server.get("leader").and_then(Value::as_bool).unwrap_or(false);
-        let state = if leads { "leader" } else { "follower" };
-        let answers = match text("silent_for") {
-            silent if silent.is_empty() => "yes".to_owned(),
-            silent => format!("no, for {silent}"),
-        };
-        let round_trip = server.get("round_trip").map_or_else(|| "n/a".to_owned(), output::format_go);
-        vec![text("node_id"), text("address"), state.to_owned(), text("voter"), answers, round_trip]
+fn peers_table(servers: Vec<RaftServer>) -> String {
+    let row = |server: RaftServer| {
+        let state = if server.leader { "leader" } else { "follower" };
+        let answers =
+            server.silent_for.map_or_else(|| "yes".to_owned(), |silent| format!("no, for {silent}"));
+        let round_trip = server.round_trip.unwrap_or_else(|| "n/a".to_owned());
+        vec![server.node_id, server.address, state.to_owned(), server.voter.to_string(), answers, round_trip]
     };
     let header = ["Node", "Address", "State", "Voter", "Answers", "Round Trip"];
-    output::table(&header, &servers.iter().map(row).collect::<Vec<_>>())
+    output::table(&header, &servers.into_iter().map(row).collect::<Vec<_>>())
 }
 
 /// Exit code of `operator raft verify` if a member differs or does not respond.
@@ -77,18 +74,15 @@ pub fn verify(invocation: &mut Invocation<'_, '_>, flags: &VerifyFlags) -> Outco
     let session = invocation.session()?;
     let response =
         session.send("PUT", "sys/storage/raft/verify", Some(&body)).context("Error comparing the members")?;
-    let data = response.and_then(|secret| secret.data).unwrap_or_default();
-    let agree = data.get("agree").and_then(Value::as_bool).unwrap_or(false);
+    let data = response::data_of(response);
+    let MemberComparison { index, agree, majority, servers, .. } = response::read(&data)?;
     let code = if agree { 0 } else { MEMBERS_DIFFER };
     let (ui, format) = invocation.printer();
     if format != Format::Table {
-        let fields = data.into_iter().collect::<Vec<_>>();
-        return output::print(ui, format, Document::object(fields)).and(exit(code));
+        return output::print(ui, format, data.into()).and(exit(code));
     }
-    let servers = data.get("servers").and_then(Value::as_array).map(Vec::as_slice).unwrap_or_default();
-    let majority = data.get("majority").and_then(Value::as_bool).unwrap_or(true);
-    ui.output(&format!("Entry {}", data.get("index").map(output::format_go).unwrap_or_default()));
-    let (table, advice) = comparison(servers, majority);
+    ui.output(&format!("Entry {index}"));
+    let (table, advice) = comparison(&servers, majority);
     ui.output(&table);
     if let Some(advice) = advice {
         ui.warn(advice);
@@ -98,20 +92,19 @@ pub fn verify(invocation: &mut Invocation<'_, '_>, flags: &VerifyFlags) -> Outco
 
 /// Returns the digest of each member as a table, and advice if they differ.
 /// Without a `majority`, it is unknown which digest is right.
-fn comparison(servers: &[Value], majority: bool) -> (String, Option<&'static str>) {
-    let text = |server: &Value, key: &str| server.get(key).map(output::format_go).unwrap_or_default();
-    let row = |server: &Value| {
-        let state = match text(server, "error") {
-            _ if server["agrees"] == true => "agrees".to_owned(),
+fn comparison(servers: &[MemberDigest], majority: bool) -> (String, Option<&'static str>) {
+    let row = |server: &MemberDigest| {
+        let state = match &server.error {
+            _ if server.agrees => "agrees".to_owned(),
             error if !error.is_empty() => format!("not compared: {error}"),
             _ if majority => "DIFFERS".to_owned(),
             _ => "no majority".to_owned(),
         };
-        vec![text(server, "node_id"), text(server, "digest").chars().take(16).collect(), state]
+        vec![server.node_id.clone(), server.digest.chars().take(16).collect(), state]
     };
     let table = output::table(&["Node", "Digest", "State"], &servers.iter().map(row).collect::<Vec<_>>());
     let given: BTreeSet<_> =
-        servers.iter().map(|server| text(server, "digest")).filter(|digest| !digest.is_empty()).collect();
+        servers.iter().map(|server| &server.digest).filter(|digest| !digest.is_empty()).collect();
     let advice = match given.len() {
         0 | 1 => None,
         _ if majority => Some(
@@ -159,10 +152,8 @@ pub fn remove_peer(invocation: &mut Invocation<'_, '_>, flags: &RemoveFlags) -> 
 /// Returns the node IDs of all members. Empty if the server does not return them.
 fn peers(session: &Session) -> Vec<String> {
     let response = session.read("sys/storage/raft/configuration", &[]).ok().flatten();
-    let data = response.and_then(|secret| secret.data).unwrap_or_default();
-    let servers = data.get("config").and_then(|config| config["servers"].as_array()).cloned();
-    let ids = servers.unwrap_or_default().into_iter();
-    ids.filter_map(|server| server["node_id"].as_str().map(str::to_owned)).collect()
+    let raft: RaftConfiguration = response::read(&response::data_of(response)).unwrap_or_default();
+    raft.config.servers.into_iter().map(|server| server.node_id).collect()
 }
 
 /// Runs `operator raft promote`, which makes a non-voter a voter.
@@ -242,11 +233,18 @@ fn text_or_file(flag: &str, value: &str) -> Outcome<String> {
 
 #[cfg(test)]
 mod tests {
+    use keystead_client::documents::parse;
+
     use super::*;
 
     #[test]
     fn rebuild_is_advised_only_with_a_majority() {
-        let server = |node_id: &str, digest: &str, agrees: bool, error: &str| json!({"node_id": node_id, "digest": digest, "agrees": agrees, "error": error});
+        let server = |node_id: &str, digest: &str, agrees: bool, error: &str| MemberDigest {
+            node_id: node_id.into(),
+            digest: digest.into(),
+            agrees,
+            error: error.into(),
+        };
         let (table, advice) = comparison(
             &[server("n1", "aa", true, ""), server("n2", "bb", false, ""), server("n3", "aa", true, "")],
             true,
@@ -289,6 +287,6 @@ Node    Address           State       Voter    Answers        Round Trip
 ----    -------           -----       -----    -------        ----------
 n1      127.0.0.1:8201    leader      true     yes            48.2ms
 n2      127.0.0.1:8203    follower    false    no, for 15s    n/a";
-        assert_eq!(peers_table(servers.as_array().unwrap()), expected);
+        assert_eq!(peers_table(parse(&servers).unwrap()), expected);
     }
 }

@@ -9,6 +9,7 @@ use std::{
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use http::{HeaderName, HeaderValue};
+use keystead_client::documents::{self, SealStatus};
 use parking_lot::Mutex;
 use serde_json::Value;
 use zeroize::Zeroizing;
@@ -118,7 +119,7 @@ fn changed_nothing(status: Option<u16>) -> bool {
 fn wait_for_auto_unseal(invocation: &mut Invocation<'_, '_>, session: &Session) -> Outcome {
     const TIMEOUT: Duration = Duration::from_secs(600);
     let deadline = Instant::now() + TIMEOUT;
-    let is_restoring = |status: Value| status["recovery_seal"] == true && status["sealed"] == true;
+    let is_restoring = |status: SealStatus| status.recovery_seal && status.sealed;
     while seal_status(invocation, session).is_some_and(is_restoring) {
         if Instant::now() > deadline {
             return Err(Error::new(
@@ -133,21 +134,19 @@ fn wait_for_auto_unseal(invocation: &mut Invocation<'_, '_>, session: &Session) 
 
 /// Whether the restore replaces existing data, because the node is initialized and unsealed.
 fn replaces_state(invocation: &Invocation<'_, '_>, session: &Session) -> bool {
-    seal_status(invocation, session)
-        .is_some_and(|status| status["initialized"] == true && status["sealed"] == false)
+    seal_status(invocation, session).is_some_and(|status| status.initialized && !status.sealed)
 }
 
 /// Whether the node stores the snapshot until its unseal keys are entered.
 fn awaits_unseal_keys(invocation: &Invocation<'_, '_>, session: &Session) -> bool {
-    seal_status(invocation, session)
-        .is_some_and(|status| status["type"] == "shamir" && status["sealed"] == true)
+    seal_status(invocation, session).is_some_and(|status| status.seal_type == "shamir" && status.sealed)
 }
 
-fn seal_status(invocation: &Invocation<'_, '_>, session: &Session) -> Option<Value> {
+fn seal_status(invocation: &Invocation<'_, '_>, session: &Session) -> Option<SealStatus> {
     if invocation.request_mode != RequestMode::Send {
         return None;
     }
-    serde_json::from_slice(&session.preflight("sys/seal-status").ok()?.body).ok()
+    documents::parse(&serde_json::from_slice(&session.preflight("sys/seal-status").ok()?.body).ok()?).ok()
 }
 
 /// Returns a warning about the keys that a restore removes, or `None` without transit mounts.
