@@ -17,6 +17,7 @@ mod commands;
 mod confirm;
 mod data;
 mod duration;
+mod envelope;
 mod error;
 mod flags;
 mod help;
@@ -25,7 +26,6 @@ mod prompt;
 mod request_error;
 mod request_preview;
 mod response;
-mod secret;
 mod session;
 mod settings;
 mod token_helper;
@@ -38,12 +38,12 @@ use serde_json::{Map, Value};
 
 use self::{
     duration::GoDuration,
+    envelope::Envelope,
     environment::Environment,
     error::{Context, Error, Outcome, exit},
     flags::{CommaList, Flag, Flags, flags},
     output::{Document, Format},
     request_error::RequestError,
-    secret::Secret,
     session::Session,
     settings::{ConnectionSettings, HttpFlags, OutputFlags},
     ui::Ui,
@@ -282,12 +282,12 @@ impl<'u> Invocation<'_, 'u> {
     }
 
     /// Prints a response in the requested format.
-    fn print(&mut self, secret: Secret) -> Outcome {
+    fn print(&mut self, secret: Envelope) -> Outcome {
         secret.print(self.ui, self.format)
     }
 
     /// Prints a response, or the text `success` if it is empty.
-    fn print_or_success(&mut self, response: Option<Secret>, success: &str) -> Outcome {
+    fn print_or_success(&mut self, response: Option<Envelope>, success: &str) -> Outcome {
         match response {
             Some(secret) => self.print(secret),
             None => self.success(success),

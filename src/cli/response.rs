@@ -4,10 +4,10 @@ use keystead_client::documents;
 use serde::{Deserialize, Deserializer, de};
 use serde_json::Value;
 
-use super::{Document, Error, Format, Invocation, Outcome, Secret, output};
+use super::{Document, Envelope, Error, Format, Invocation, Outcome, output};
 
 /// Returns the field `data` of a response. It is empty if there is none.
-pub fn data_of(response: Option<Secret>) -> Value {
+pub fn data_of(response: Option<Envelope>) -> Value {
     response.and_then(|secret| secret.data).unwrap_or_default().into()
 }
 

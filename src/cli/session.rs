@@ -10,7 +10,7 @@ use serde_json::Value;
 use zeroize::Zeroizing;
 
 use super::{
-    Invocation, RequestError, RequestMode, Secret,
+    Envelope, Invocation, RequestError, RequestMode,
     duration::GoDuration,
     environment::Environment,
     request_preview::{
@@ -174,7 +174,7 @@ impl Session {
     ///
     /// # Errors
     /// As [`Session::call`], but not for a 404.
-    pub fn read(&self, path: &str, query: &[(&str, &str)]) -> Result<Option<Secret>, RequestError> {
+    pub fn read(&self, path: &str, query: &[(&str, &str)]) -> Result<Option<Envelope>, RequestError> {
         let (response, error) = self.call_for_any_status("GET", path, query, None)?;
         read_result(&response, error)
     }
@@ -183,7 +183,7 @@ impl Session {
     ///
     /// # Errors
     /// As [`Session::read`].
-    pub fn list(&self, path: &str) -> Result<Option<Secret>, RequestError> {
+    pub fn list(&self, path: &str) -> Result<Option<Envelope>, RequestError> {
         self.read(path, &[("list", "true")])
     }
 
@@ -196,7 +196,7 @@ impl Session {
         method: &str,
         path: &str,
         body: Option<&Value>,
-    ) -> Result<Option<Secret>, RequestError> {
+    ) -> Result<Option<Envelope>, RequestError> {
         parse(&self.call(method, path, &[], body)?)
     }
 
@@ -204,7 +204,7 @@ impl Session {
     ///
     /// # Errors
     /// As [`Session::call`].
-    pub fn merge_patch(&self, path: &str, body: &Value) -> Result<Option<Secret>, RequestError> {
+    pub fn merge_patch(&self, path: &str, body: &Value) -> Result<Option<Envelope>, RequestError> {
         let content_type = HeaderValue::from_static("application/merge-patch+json");
         let headers = vec![(CONTENT_TYPE, content_type)];
         parse(&self.call_with("PATCH", path, &[], Some(body), headers)?)
@@ -216,7 +216,7 @@ impl Session {
     ///
     /// # Errors
     /// As [`Session::read`].
-    pub fn preread(&self, path: &str, query: &[(&str, &str)]) -> Result<Option<Secret>, RequestError> {
+    pub fn preread(&self, path: &str, query: &[(&str, &str)]) -> Result<Option<Envelope>, RequestError> {
         let response = self.send_with_retries("GET", &target(path, query), None, &self.extra.headers)?;
         read_result(&response, self.error_of("GET", &response))
     }
@@ -225,11 +225,11 @@ impl Session {
     ///
     /// # Errors
     /// As [`Session::call`].
-    pub fn delete(&self, path: &str, query: &[(&str, &str)]) -> Result<Option<Secret>, RequestError> {
+    pub fn delete(&self, path: &str, query: &[(&str, &str)]) -> Result<Option<Envelope>, RequestError> {
         parse(&self.call("DELETE", path, query, None)?)
     }
 
-    /// Sends a request to an endpoint that returns plain JSON without the fields of [`Secret`].
+    /// Sends a request to an endpoint that returns plain JSON without the fields of [`Envelope`].
     ///
     /// # Errors
     /// As [`Session::call`], and for a response that is not JSON.
@@ -425,7 +425,10 @@ pub fn effective_token(environment: &Environment) -> Result<Option<Token>, Strin
 }
 
 /// Returns the result of a read: `None` if there is no value.
-fn read_result(response: &HttpResponse, error: Option<RequestError>) -> Result<Option<Secret>, RequestError> {
+fn read_result(
+    response: &HttpResponse,
+    error: Option<RequestError>,
+) -> Result<Option<Envelope>, RequestError> {
     match error {
         None => parse(response),
         Some(error) if error.status() == Some(404) => {
@@ -439,11 +442,11 @@ fn read_result(response: &HttpResponse, error: Option<RequestError>) -> Result<O
     }
 }
 
-fn parse(response: &HttpResponse) -> Result<Option<Secret>, RequestError> {
+fn parse(response: &HttpResponse) -> Result<Option<Envelope>, RequestError> {
     if response.body.iter().all(u8::is_ascii_whitespace) {
         return Ok(None);
     }
-    Secret::parse(&response.body)
+    Envelope::parse(&response.body)
         .map(Some)
         .map_err(|error| RequestError::Unreadable(format!("error parsing the response: {error}")))
 }

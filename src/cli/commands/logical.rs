@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use crate::cli::{
-    Command, Context, Document, Error, FIELD, FieldFlags, Format, Invocation, Outcome, Secret, Session,
+    Command, Context, Document, Envelope, Error, FIELD, FieldFlags, Format, Invocation, Outcome, Session,
     WithFlags, exit, flags, output,
 };
 
@@ -71,7 +71,7 @@ pub fn list_page(
     path: &str,
     after: Option<&str>,
     limit: Option<i64>,
-) -> Outcome<Option<Secret>> {
+) -> Outcome<Option<Envelope>> {
     let limit = limit.map(|limit| limit.to_string());
     let mut query = vec![("list", "true")];
     query.extend(after.map(|after| ("after", after)));
@@ -187,7 +187,7 @@ fn patch(invocation: &mut Invocation<'_, '_>, flags: &PatchFlags) -> Outcome {
 }
 
 /// Prints a response, or only the field that `-field` names.
-pub fn print_or_field(invocation: &mut Invocation<'_, '_>, secret: Secret, field: Option<&str>) -> Outcome {
+pub fn print_or_field(invocation: &mut Invocation<'_, '_>, secret: Envelope, field: Option<&str>) -> Outcome {
     let (ui, format) = invocation.printer();
     match field {
         Some(field) => output::print_field(ui, format, field, secret.field(field).as_ref()),
@@ -222,13 +222,13 @@ fn list(invocation: &mut Invocation<'_, '_>, flags: &ListFlags) -> Outcome {
 }
 
 /// Prints the keys in the response to a list request.
-pub fn print_list(invocation: &mut Invocation<'_, '_>, response: Option<Secret>, path: &str) -> Outcome {
+pub fn print_list(invocation: &mut Invocation<'_, '_>, response: Option<Envelope>, path: &str) -> Outcome {
     let (ui, format) = invocation.printer();
     let response = match response {
         Some(secret) if secret.is_wrapped() => return secret.print(ui, format),
         response => response,
     };
-    if let Some(keys) = response.as_ref().and_then(Secret::keys) {
+    if let Some(keys) = response.as_ref().and_then(Envelope::keys) {
         let keys = Value::Array(keys.clone());
         if let Some(secret) = &response {
             secret.print_warnings(ui);
@@ -260,7 +260,7 @@ fn delete(invocation: &mut Invocation<'_, '_>, flags: &FieldFlags) -> Outcome {
 /// Prints the response to a deletion, or a message if it is empty.
 pub fn print_deleted(
     invocation: &mut Invocation<'_, '_>,
-    response: Option<Secret>,
+    response: Option<Envelope>,
     path: &str,
     field: Option<&str>,
 ) -> Outcome {

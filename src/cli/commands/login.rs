@@ -10,7 +10,7 @@ use super::{
 };
 use crate::{
     cli::{
-        Command, Context, Error, FIELD, Format, Invocation, Outcome, RequestError, Secret, Session,
+        Command, Context, Envelope, Error, FIELD, Format, Invocation, Outcome, RequestError, Session,
         WithFlags, data, flags, output, token_helper::TokenHelper, ui::wrap,
     },
     client::Token,
@@ -146,7 +146,7 @@ fn log_in(
     flags: &LoginFlags,
     method: &str,
     path: &str,
-) -> Outcome<(Session, Secret)> {
+) -> Outcome<(Session, Envelope)> {
     let args = std::mem::take(&mut invocation.args);
     let pairs = data::parse_texts(&args, invocation.ui);
     args.into_iter().for_each(|arg| drop(Zeroizing::new(arg)));
@@ -216,8 +216,8 @@ fn unwrap_token(
     invocation: &mut Invocation<'_, '_>,
     flags: &LoginFlags,
     session: &mut Session,
-    wrapped: &Secret,
-) -> Outcome<Secret> {
+    wrapped: &Envelope,
+) -> Outcome<Envelope> {
     session.disable_wrapping();
     let token = wrapped.field("wrapping_token").unwrap_or_default();
     session.replace_token(Token::new(token.as_str().unwrap_or_default()));
@@ -230,8 +230,8 @@ fn use_token(
     invocation: &mut Invocation<'_, '_>,
     flags: &LoginFlags,
     session: &mut Session,
-    response: Result<Option<Secret>, RequestError>,
-) -> Outcome<Secret> {
+    response: Result<Option<Envelope>, RequestError>,
+) -> Outcome<Envelope> {
     let response = response.context("Error authenticating")?;
     let Some(secret) = response else {
         return Err(Error::new("Error authenticating: the response contains no token").with_code(2));
@@ -250,9 +250,9 @@ fn use_token(
 pub fn complete_mfa(
     invocation: &mut Invocation<'_, '_>,
     session: &Session,
-    secret: Secret,
+    secret: Envelope,
     prints_field: bool,
-) -> Outcome<Secret> {
+) -> Outcome<Envelope> {
     let Some(requirement) = secret.mfa_requirement() else { return Ok(secret) };
     if !invocation.ui.is_interactive() || invocation.http.non_interactive {
         // The server's warning says the same. It is printed with the response, but not with a field.
@@ -333,7 +333,7 @@ fn authenticate(
     invocation: &mut Invocation<'_, '_>,
     session: &mut Session,
     token: Option<Zeroizing<String>>,
-) -> Outcome<Secret> {
+) -> Outcome<Envelope> {
     let token = match token {
         Some(token) => token,
         None => ask_for(invocation, "Token")?,
@@ -349,7 +349,7 @@ fn authenticate(
         .read("auth/token/lookup-self", &[])
         .context("Error authenticating: error looking up token")?;
     match response.and_then(|secret| secret.data) {
-        Some(data) => Ok(Secret::from_auth(auth_from_lookup(data))),
+        Some(data) => Ok(Envelope::from_auth(auth_from_lookup(data))),
         None => Err(Error::new("Error authenticating: empty response from lookup-self").with_code(2)),
     }
 }

@@ -17,7 +17,7 @@ use tokio::{
 use zeroize::Zeroizing;
 
 use crate::{
-    cli::{RequestError, Secret, Session, Ui},
+    cli::{Envelope, RequestError, Session, Ui},
     logical::fields::parse_bool,
     secret::random_array,
 };
@@ -36,7 +36,7 @@ const TIME_LIMIT: Duration = Duration::from_secs(10 * 60);
 /// How long the command waits until the browser has got its page.
 const PAGE_TIME_LIMIT: Duration = Duration::from_secs(2);
 
-type Answer = Result<Option<Secret>, RequestError>;
+type Answer = Result<Option<Envelope>, RequestError>;
 /// The parameters that the browser has sent, and where to send the text of its page.
 type Callback = (BTreeMap<String, String>, oneshot::Sender<String>);
 

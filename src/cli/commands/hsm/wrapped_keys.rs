@@ -3,7 +3,7 @@
 use keystead_client::documents::{self, SealWrap, SealWraps, WrapState};
 use serde_json::Value;
 
-use crate::cli::{Document, RequestError, Secret, Session, output, response};
+use crate::cli::{Document, Envelope, RequestError, Session, output, response};
 
 /// API path that returns and renews the wrapped root keys.
 pub const PATH: &str = "sys/seal-backend-sync";
@@ -17,7 +17,7 @@ pub fn read(session: &Session) -> Result<Vec<SealWrap>, RequestError> {
 }
 
 /// Parses the state of all wrapped root keys from a response.
-pub fn from_response(response: Option<Secret>) -> Result<Vec<SealWrap>, RequestError> {
+pub fn from_response(response: Option<Envelope>) -> Result<Vec<SealWrap>, RequestError> {
     let wraps = documents::parse::<SealWraps>(&response::data_of(response));
     Ok(wraps.map_err(|error| RequestError::Unreadable(error.to_string()))?.seals)
 }

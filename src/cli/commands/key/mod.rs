@@ -10,8 +10,8 @@ use serde_json::{Map, Value, json};
 
 use super::logical::{AFTER, LIMIT, list_page, trim_path};
 use crate::cli::{
-    CommaList, Command, Context, Error, FIELD, Format, GoDuration, Invocation, Outcome, RequestError, Secret,
-    Session, WithFlags, data, exit, flags, output, response,
+    CommaList, Command, Context, Envelope, Error, FIELD, Format, GoDuration, Invocation, Outcome,
+    RequestError, Session, WithFlags, data, exit, flags, output, response,
 };
 
 /// Help text of `-mount`.
@@ -170,7 +170,7 @@ impl NamedKey {
         &self,
         invocation: &mut Invocation<'_, '_>,
         doing: &str,
-        response: Result<Option<Secret>, RequestError>,
+        response: Result<Option<Envelope>, RequestError>,
     ) -> Outcome<Map<String, Value>> {
         let secret = response.map_err(|error| self.error(doing, &error))?.unwrap_or_default();
         secret.print_warnings(invocation.ui);
@@ -179,7 +179,7 @@ impl NamedKey {
 
     fn read_record(&self) -> Result<Map<String, Value>, RequestError> {
         let response = self.session.call("GET", &self.path("/metadata"), &[], None)?;
-        Ok(Secret::parse(&response.body).map_err(RequestError::Unreadable)?.data.unwrap_or_default())
+        Ok(Envelope::parse(&response.body).map_err(RequestError::Unreadable)?.data.unwrap_or_default())
     }
 
     /// Prints the record after a change whose response does not contain it.

@@ -3,7 +3,7 @@
 use serde_json::{Map, Value};
 
 use super::{super::logical::no_value, mount::SecretLocation, put::print_path};
-use crate::cli::{Context, Error, FIELD, Format, Invocation, Outcome, Secret, flags, output};
+use crate::cli::{Context, Envelope, Error, FIELD, Format, Invocation, Outcome, flags, output};
 
 flags! {
     /// Flags of `kv get`.
@@ -37,7 +37,7 @@ pub fn run(invocation: &mut Invocation<'_, '_>, flags: &GetFlags) -> Outcome {
 
 fn print_field(
     invocation: &mut Invocation<'_, '_>,
-    secret: &Secret,
+    secret: &Envelope,
     field: &str,
     versioned: bool,
     path: &str,

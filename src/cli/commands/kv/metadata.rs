@@ -8,7 +8,7 @@ use super::{
     put::print_path,
 };
 use crate::cli::{
-    Context, Error, FIELD, Format, GoDuration, Invocation, Outcome, RequestError, Secret, Session, data,
+    Context, Envelope, Error, FIELD, Format, GoDuration, Invocation, Outcome, RequestError, Session, data,
     flags, output,
 };
 
@@ -121,7 +121,7 @@ fn limits(flags: &PutFlags) -> Map<String, Value> {
 
 fn written(
     invocation: &mut Invocation<'_, '_>,
-    response: Result<Option<Secret>, RequestError>,
+    response: Result<Option<Envelope>, RequestError>,
     path: &str,
 ) -> Outcome {
     let response = response.context(&format!("Error writing data to {path}"))?;

@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use super::super::logical::{secret_path, trim_path};
-use crate::cli::{Error, Invocation, Outcome, RequestError, Secret, Session};
+use crate::cli::{Envelope, Error, Invocation, Outcome, RequestError, Session};
 
 /// The mount and the name of a KV secret, from which its API paths are built.
 pub struct SecretLocation {
@@ -56,7 +56,7 @@ fn look_up_mount(session: &Session, path: &str) -> Result<(String, bool), Reques
         Err(error) if error.status() == Some(404) => return Ok((String::new(), false)),
         Err(error) => return Err(error),
     };
-    let secret = Secret::parse(&response.body)
+    let secret = Envelope::parse(&response.body)
         .map_err(|error| RequestError::Unreadable(format!("error parsing the pre-flight answer: {error}")))?;
     let data = secret.data.unwrap_or_default();
     let mount = data.get("path").and_then(Value::as_str).unwrap_or_default().to_owned();

@@ -7,7 +7,9 @@ use super::{
     mount::SecretLocation,
     put::print_written_version,
 };
-use crate::cli::{Context, Error, FIELD, Format, Invocation, Outcome, RequestError, Secret, Session, flags};
+use crate::cli::{
+    Context, Envelope, Error, FIELD, Format, Invocation, Outcome, RequestError, Session, flags,
+};
 
 /// How `kv patch` applies the change.
 enum Method {
@@ -82,7 +84,7 @@ fn patch(
     path: &str,
     change: Map<String, Value>,
     method: &Method,
-) -> Outcome<Option<Secret>> {
+) -> Outcome<Option<Envelope>> {
     let options = match flags.cas {
         Some(version) if version > 0 => json!({"cas": version}),
         _ => json!({}),
@@ -115,7 +117,7 @@ fn refused(path: &str, error: &RequestError) -> Error {
 
 /// Reads, changes and writes the secret.
 /// The write fails if the secret has a newer version in the meantime.
-fn read_and_write(session: &Session, path: &str, change: Map<String, Value>) -> Outcome<Option<Secret>> {
+fn read_and_write(session: &Session, path: &str, change: Map<String, Value>) -> Outcome<Option<Envelope>> {
     let current = CurrentVersion::read(session, path, "patch")?;
     let mut data = current.data;
     for (key, value) in change {

@@ -3,7 +3,7 @@
 use serde_json::{Map, Value, json};
 
 use super::{super::logical::print_or_field, mount::SecretLocation};
-use crate::cli::{Context, Error, FIELD, Format, Invocation, Outcome, Secret, flags, output};
+use crate::cli::{Context, Envelope, Error, FIELD, Format, Invocation, Outcome, flags, output};
 
 flags! {
     /// Flags of `kv put`.
@@ -49,7 +49,7 @@ fn body(data: Map<String, Value>, versioned: bool, cas: Option<i64>) -> Value {
 }
 
 /// Prints path and metadata of the version that a command has written.
-pub fn print_written_version(invocation: &mut Invocation<'_, '_>, secret: Secret, path: &str) -> Outcome {
+pub fn print_written_version(invocation: &mut Invocation<'_, '_>, secret: Envelope, path: &str) -> Outcome {
     secret.print_warnings(invocation.ui);
     let metadata = secret.data.unwrap_or_default();
     print_path(invocation, path, "Secret Path");

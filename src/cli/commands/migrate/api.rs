@@ -7,7 +7,7 @@ use serde_json::{Map, Value};
 use zeroize::Zeroizing;
 
 use crate::{
-    cli::{RequestError, Secret, session::wiped_body},
+    cli::{Envelope, RequestError, session::wiped_body},
     client::{Client, escape_path},
 };
 
@@ -67,7 +67,7 @@ impl Api {
         if response.body.is_empty() {
             return Ok(None);
         }
-        let secret = Secret::parse(&response.body);
+        let secret = Envelope::parse(&response.body);
         secret
             .map(|secret| secret.data)
             .map_err(|error| RequestError::Unreadable(format!("error parsing the response: {error}")))

@@ -10,7 +10,7 @@ use crate::logical::Timestamp;
 /// The response may contain secrets.
 /// The copies of the JSON library cannot be zeroized before the process ends.
 #[derive(Default)]
-pub struct Secret {
+pub struct Envelope {
     request_id: String,
     lease_id: String,
     lease_duration: i64,
@@ -23,18 +23,18 @@ pub struct Secret {
     mount_type: String,
 }
 
-impl Secret {
+impl Envelope {
     /// Parses the body of a response. Unknown fields are ignored.
     /// The fields of a response without an envelope, such as the response of `sys/health`, become
     /// `data`.
     ///
     /// # Errors
     /// If the body is not a JSON object.
-    pub fn parse(body: &[u8]) -> Result<Secret, String> {
+    pub fn parse(body: &[u8]) -> Result<Envelope, String> {
         let mut fields = parse_object(body)?;
         let is_envelope = ["request_id", "data", "auth", "wrap_info", "warnings", "errors"];
         if !is_envelope.into_iter().any(|name| fields.contains_key(name)) {
-            return Ok(Secret { data: Some(fields), ..Secret::default() });
+            return Ok(Envelope { data: Some(fields), ..Envelope::default() });
         }
         let mut object = |name: &str| match fields.remove(name) {
             Some(Value::Object(fields)) => Some(fields),
@@ -44,7 +44,7 @@ impl Secret {
         let text = |name: &str| fields.get(name).and_then(Value::as_str).unwrap_or_default().to_owned();
         let warnings = fields.get("warnings").and_then(Value::as_array);
         let warnings = warnings.map(|list| list.iter().map(output::format_go).collect());
-        Ok(Secret {
+        Ok(Envelope {
             request_id: text("request_id"),
             lease_id: text("lease_id"),
             lease_duration: fields.get("lease_duration").and_then(Value::as_i64).unwrap_or(0),
@@ -58,8 +58,8 @@ impl Secret {
     }
 
     /// Creates a response that has only an `auth` block.
-    pub fn from_auth(auth: Map<String, Value>) -> Secret {
-        Secret { auth: Some(auth), ..Secret::default() }
+    pub fn from_auth(auth: Map<String, Value>) -> Envelope {
+        Envelope { auth: Some(auth), ..Envelope::default() }
     }
 
     /// Whether the response is wrapped: it contains a wrapping token instead of data.
@@ -296,7 +296,7 @@ mod tests {
 
     fn printed(body: &str, format: Format) -> (String, String) {
         let (mut out, mut err) = (Vec::new(), Vec::new());
-        let secret = Secret::parse(body.as_bytes()).unwrap();
+        let secret = Envelope::parse(body.as_bytes()).unwrap();
         assert!(secret.print(&mut Ui::new(std::io::empty(), &mut out, &mut err), format).is_ok());
         (String::from_utf8(out).unwrap(), String::from_utf8(err).unwrap())
     }
@@ -384,10 +384,10 @@ token_meta_user      u
 
     #[test]
     fn special_field_names_come_first() {
-        let secret = Secret::parse(LOGIN.as_bytes()).unwrap();
+        let secret = Envelope::parse(LOGIN.as_bytes()).unwrap();
         assert_eq!(secret.field("token"), Some("s.x".into()));
         assert_eq!(secret.field("token_duration"), Some(0.into()));
         assert_eq!(secret.field("wrapping_token"), None);
-        assert_eq!(Secret::parse(READ.as_bytes()).unwrap().field("z"), Some("1".into()));
+        assert_eq!(Envelope::parse(READ.as_bytes()).unwrap().field("z"), Some("1".into()));
     }
 }
