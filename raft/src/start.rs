@@ -10,6 +10,7 @@ use std::{
     time::Instant,
 };
 
+use futures_util::future::BoxFuture;
 use keystead_storage::{DataDir, EncryptedState, LogEngineName, RaftLog, StorageError};
 use keystead_tls::{ClusterId, ClusterTls, PeerIdentity, PeerPolicy};
 use openraft::SnapshotPolicy;
@@ -142,9 +143,16 @@ impl PeerPolicy for AdmitCertified {
 impl Replica {
     /// Opens the storage of a node and starts replication.
     ///
+    /// The future is boxed, so that openraft is compiled once, in this crate. An `async fn` would
+    /// be compiled in the crate of its caller, with all tasks that it starts.
+    ///
     /// # Errors
     /// [`StartError::Storage`] with a remedy when the data is damaged or has a newer format.
-    pub async fn start(config: ReplicaConfig) -> Result<Self, StartError> {
+    pub fn start(config: ReplicaConfig) -> BoxFuture<'static, Result<Self, StartError>> {
+        Box::pin(Self::start_on_own_runtime(config))
+    }
+
+    async fn start_on_own_runtime(config: ReplicaConfig) -> Result<Self, StartError> {
         let runtime = runtime::Builder::new_multi_thread()
             // The tasks wake each other several times per group of entries. A second thread would
             // be woken each time. Long work runs on other threads.

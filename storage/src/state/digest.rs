@@ -36,7 +36,12 @@ impl Default for LtHash {
 impl LtHash {
     /// Adds a row to the set hash.
     pub(crate) fn add<'a>(&mut self, key: &[u8], row: impl Into<RowRef<'a>>) {
-        self.change(&hash(key, row.into()), u16::wrapping_add);
+        self.add_hash(&hash(key, row.into()));
+    }
+
+    /// Not generic, so that AES is compiled in this crate and not in each one that reads a snapshot.
+    fn add_hash(&mut self, hash: &[u8; blake3::OUT_LEN]) {
+        self.change(hash, u16::wrapping_add);
     }
 
     /// Removes a row from the set hash, to which it was added before.
