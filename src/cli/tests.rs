@@ -438,6 +438,19 @@ const SEALED: &str = r#"{"type":"shamir","initialized":true,"sealed":true,"t":3,
     "version":"1.16.3","build_date":"b","migration":false,"recovery_seal":false,"storage_type":"raft"}"#;
 
 #[test]
+fn migration_reads_a_seal_status_with_warnings() {
+    const RESPONSES: &[Scripted] = &[
+        ("GET", "/v1/sys/seal-status", 200, r#"{"cluster_id":"c","warnings":["n3 does not answer"]}"#),
+        ("GET", "/v1/auth/token/lookup-self", 200, r#"{"data":{}}"#),
+    ];
+    let (source, target) = (Server::with_responses(RESPONSES), Server::with_responses(RESPONSES));
+    let line = format!("migrate vault -from={} -from-token=t -dry-run", source.address);
+    let environment = environment_of(&target).with("VAULT_TOKEN", "t".to_owned());
+    let outcome = keystead(&environment, "", &line.split(' ').collect::<Vec<_>>());
+    assert!(outcome.err.contains("-from and -address are the same cluster"), "{}", outcome.err);
+}
+
+#[test]
 fn status_of_a_sealed_node_is_exit_code_2() {
     let server = Server::with_responses(&[
         ("GET", "/v1/sys/seal-status", 200, SEALED),

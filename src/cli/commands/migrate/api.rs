@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use keystead_client::documents::{self, SealStatus};
 use serde_json::{Map, Value};
 use zeroize::Zeroizing;
@@ -34,12 +35,18 @@ fn is_invalid_token(error: &RequestError) -> bool {
     error.status() == Some(403) && error.url().is_some_and(|url| url.ends_with(OWN_TOKEN))
 }
 
+fn unreadable(error: impl std::fmt::Display) -> RequestError {
+    RequestError::Unreadable(format!("error parsing the response: {error}"))
+}
+
 impl Api {
     /// Checks that the server accepts the token. Returns its seal status.
     pub async fn check(&self) -> Result<SealStatus, RequestError> {
-        let status = self.read_once("sys/seal-status").await?;
+        // It has no envelope, although it can have the field `warnings`.
+        let status = self.response_body("GET", "sys/seal-status", None).await?;
         self.read_once(OWN_TOKEN).await?;
-        documents::parse(&status.into()).map_err(|error| RequestError::Unreadable(error.to_string()))
+        let status = status.map_or(Ok(Value::Null), |body| serde_json::from_slice(&body));
+        status.and_then(|status| documents::parse(&status)).map_err(unreadable)
     }
 
     /// Reads the fields at a path, without retries.
@@ -55,6 +62,17 @@ impl Api {
         target: &str,
         body: Option<&Value>,
     ) -> Result<Option<Map<String, Value>>, RequestError> {
+        let Some(body) = self.response_body(method, target, body).await? else { return Ok(None) };
+        Ok(Envelope::parse(&body).map_err(unreadable)?.data)
+    }
+
+    /// Sends a request. `None` for a read with status 404, and for an empty response.
+    async fn response_body(
+        &self,
+        method: &str,
+        target: &str,
+        body: Option<&Value>,
+    ) -> Result<Option<Bytes>, RequestError> {
         let body = body.map(|body| wiped_body(Zeroizing::new(body.to_string())));
         let response = self.0.request(method, &format!("/v1/{target}"), body, &[]).await;
         let response = response.map_err(RequestError::Client)?;
@@ -64,13 +82,7 @@ impl Api {
         if !response.status.is_success() {
             return Err(RequestError::from_response(method, None, &response));
         }
-        if response.body.is_empty() {
-            return Ok(None);
-        }
-        let secret = Envelope::parse(&response.body);
-        secret
-            .map(|secret| secret.data)
-            .map_err(|error| RequestError::Unreadable(format!("error parsing the response: {error}")))
+        Ok(Some(response.body).filter(|body| !body.is_empty()))
     }
 
     async fn with_retries(
