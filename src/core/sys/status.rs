@@ -4,7 +4,8 @@
 //! without Vault's envelope.
 
 use keystead_client::documents::{
-    ClusterUnseal, InitKeys, SealBackendStatus, SealBackends, SealStatus, SealWraps, to_map,
+    ClusterUnseal, InitKeys, InitStatus, JoinResult, SealBackendStatus, SealBackends, SealStatus, SealWraps,
+    to_map,
 };
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -118,7 +119,7 @@ struct SyncFields {
 }
 
 async fn init_status(call: NodeCall<'_>, _: NoFields) -> HandlerResult {
-    Ok(raw(&serde_json::json!({ "initialized": call.core.node.seal_status().initialized })))
+    Ok(raw(&InitStatus { initialized: call.core.node.seal_status().initialized }))
 }
 
 async fn init(call: NodeCall<'_>, fields: InitRequest) -> HandlerResult {
@@ -235,7 +236,7 @@ async fn raft_join(call: NodeCall<'_>, join: JoinRequest) -> HandlerResult {
         return Err(ApiError::Internal("raft backend not in use".to_owned()));
     }
     let joined = call.core.node.raft_join(join).await?;
-    Ok(raw(&serde_json::json!({ "joined": joined })))
+    Ok(raw(&JoinResult { joined }))
 }
 
 async fn leader(call: NodeCall<'_>, _: NoFields) -> HandlerResult {

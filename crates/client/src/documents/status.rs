@@ -99,6 +99,20 @@ pub struct HealthStatus {
     pub warnings: Vec<String>,
 }
 
+/// The response of `GET sys/init`.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct InitStatus {
+    pub initialized: bool,
+}
+
+/// The response of `sys/storage/raft/join`.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct JoinResult {
+    pub joined: bool,
+}
+
 /// The response of `sys/leader`: the leader as an unsealed node knows it.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]

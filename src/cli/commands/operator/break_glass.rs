@@ -3,7 +3,7 @@
 use keystead_client::documents::{BreakGlassProgress, BreakGlassResult, BreakGlassStatus};
 use serde_json::{Value, json};
 
-use super::{Prompt, enter_key};
+use super::{super::logical::no_value, Prompt, enter_key};
 use crate::cli::{Context, Error, Format, Invocation, Outcome, Session, flags, output, response, ui::wrap};
 
 /// Runs `operator break-glass status`, which shows whether break-glass keys exist.
@@ -11,7 +11,7 @@ pub fn status(invocation: &mut Invocation<'_, '_>) -> Outcome {
     invocation.expect_args(0)?;
     let session = invocation.session()?;
     let response = session.read("sys/break-glass", &[]).context("Error reading break-glass status")?;
-    let facts = response::data_of(response);
+    let facts = response::data_of(Some(response.ok_or_else(|| no_value("sys/break-glass"))?));
     response::print(invocation, &facts, status_rows)?;
     let BreakGlassStatus { warning, .. } = response::read(&facts)?;
     if invocation.format == Format::Table && !warning.is_empty() {

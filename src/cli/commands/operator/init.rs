@@ -2,7 +2,7 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use keystead_client::documents::{InitKeys, SealStatus};
+use keystead_client::documents::{InitKeys, InitStatus, SealStatus};
 use serde_json::{Value, json};
 
 use crate::{
@@ -76,7 +76,7 @@ fn confirm_isolated_node(
 fn print_status(invocation: &mut Invocation<'_, '_>, session: &Session) -> Outcome {
     let response =
         session.raw_json("GET", "sys/init", None).context("Error checking initialization status")?;
-    let initialized = response.get("initialized").and_then(Value::as_bool).unwrap_or(false);
+    let InitStatus { initialized } = response::read(&response)?;
     let (ui, format) = invocation.printer();
     if format == Format::Table {
         ui.output(if initialized { "Vault is initialized" } else { "Vault is not initialized" });

@@ -9,8 +9,8 @@ pub mod snapshot;
 
 use std::collections::BTreeSet;
 
-use keystead_client::documents::{MemberComparison, MemberDigest, RaftConfiguration, RaftServer};
-use serde_json::{Value, json};
+use keystead_client::documents::{JoinResult, MemberComparison, MemberDigest, RaftConfiguration, RaftServer};
+use serde_json::json;
 
 use crate::cli::{
     Context, Document, Error, Format, Invocation, Outcome, Session, confirm::YES, data, exit, flags, output,
@@ -214,7 +214,7 @@ pub fn join(invocation: &mut Invocation<'_, '_>, flags: &JoinFlags) -> Outcome {
     let response = session
         .raw_json("POST", "sys/storage/raft/join", Some(&body))
         .context("Error joining the node to the Raft cluster")?;
-    let joined = response.get("joined").and_then(Value::as_bool).unwrap_or(false);
+    let JoinResult { joined } = response::read(&response)?;
     let (ui, format) = invocation.printer();
     if format != Format::Table {
         return output::print(ui, format, Document::object([("joined", joined)]));
