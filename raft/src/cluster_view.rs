@@ -110,6 +110,11 @@ impl ClusterView {
         last_index < self.local_status.reversion.committed().map(|entry| entry.index)
     }
 
+    /// Returns whether this node is a majority by itself. A leader can lose its vote and still lead.
+    pub(crate) fn is_only_voter(&self) -> bool {
+        self.raft.voter_ids().eq([self.local_node.raft_id])
+    }
+
     /// Returns whether a Raft id is that of this node.
     pub(crate) fn is_local(&self, raft_id: u64) -> bool {
         raft_id == self.local_node.raft_id

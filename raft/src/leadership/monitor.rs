@@ -353,7 +353,7 @@ impl LeadershipMonitor {
     fn reaches_majority(&self, leads_since: Instant) -> bool {
         let acked = self.view.raft.as_leader().ok().and_then(|leader| leader.last_quorum_acked());
         let silent = acked.map_or_else(|| leads_since.elapsed(), |at| at.elapsed());
-        silent < self.view.timeouts.stall() || self.view.raft.voter_ids().count() == 1
+        silent < self.view.timeouts.stall() || self.view.is_only_voter()
     }
 
     /// Addresses of another leader.
@@ -382,7 +382,7 @@ impl LeadershipMonitor {
         let status = &view.local_status;
         let should_lead = status.current().campaigns_on_timeout() && !status.defers_elections();
         // The only voter waits for no other one, but for its own vote to reach the disk.
-        let is_due = match view.raft.voter_ids().eq([view.local_node.raft_id]) {
+        let is_due = match view.is_only_voter() {
             true => view.raft.server_metrics().borrow_watched().state.is_follower(),
             false => timer.is_due(now, should_lead),
         };

@@ -183,7 +183,7 @@ impl ReadContext {
             openraft::errors::RaftError::APIError(_) => ReadError::NoLeader,
         })?;
         // openraft has sent heartbeats, but an older answer may have satisfied it.
-        if !self.is_only_voter() {
+        if !self.view.is_only_voter() {
             let answered = self.acknowledgements.wait_for_majority(sent);
             tokio::time::timeout(timeout, answered).await.map_err(|_| ReadError::Timeout)?;
         }
@@ -202,11 +202,7 @@ impl ReadContext {
                 && self.acknowledgements.majority_at(leader.term()).is_some_and(|at| at.elapsed() < max_age)
         };
         // A single voter needs no lease. Checked last, because openraft copies the membership for it.
-        (max_age.is_none_or(is_fresh) || self.is_only_voter()).then(|| leader.term())
-    }
-
-    fn is_only_voter(&self) -> bool {
-        self.view.raft.voter_ids().count() == 1
+        (max_age.is_none_or(is_fresh) || self.view.is_only_voter()).then(|| leader.term())
     }
 
     /// Whether the lease of a barrier still held when the read was done.
