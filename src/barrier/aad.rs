@@ -71,7 +71,8 @@ impl Mac {
     /// Starts a MAC with its key and a type tag, which must be unique for each purpose.
     #[must_use]
     pub fn new(key: &[u8], type_tag: &str) -> Self {
-        let hmac = Hmac::new_from_slice(key).expect("HMAC takes keys of any length");
+        let hmac = crate::secret::wiping_stack::<{ 16 << 10 }, _>(|| Hmac::new_from_slice(key))
+            .expect("HMAC takes keys of any length");
         Self(hmac).field(type_tag.as_bytes())
     }
 

@@ -14,7 +14,7 @@ use hkdf::Hkdf;
 use sha2::Sha256;
 
 use super::VaultId;
-use crate::secret::{DerivedKey, PersistentKey, RootKey};
+use crate::secret::{DerivedKey, PersistentKey, RootKey, wiping_deep_stack};
 
 /// The purpose of a derived key. Marker types implement it, so that keys cannot be confused.
 pub trait KeyPurpose {
@@ -89,9 +89,11 @@ pub fn root_commitment(root: &RootKey, vault_id: VaultId, root_generation: u32) 
 
 fn expand(ikm: &[u8; 32], vault_id: VaultId, root_generation: u32, purpose: &str, out: &mut [u8; 32]) {
     let generation = root_generation.to_be_bytes();
-    Hkdf::<Sha256>::new(Some(&vault_id.0), ikm)
-        .expand_multi_info(&[b"keystead/v1/", purpose.as_bytes(), &generation], out)
-        .expect("HKDF-SHA256 can derive up to 8160 bytes");
+    wiping_deep_stack(|| {
+        Hkdf::<Sha256>::new(Some(&vault_id.0), ikm)
+            .expand_multi_info(&[b"keystead/v1/", purpose.as_bytes(), &generation], out)
+            .expect("HKDF-SHA256 can derive up to 8160 bytes");
+    });
 }
 
 #[cfg(test)]

@@ -22,7 +22,7 @@ use zeroize::Zeroizing;
 use super::VaultId;
 use super::aad::Aad;
 use super::derive::{KeyringSeal, derive};
-use crate::secret::{BarrierKey, LogKey, PathKey, PersistentKey, RootKey, random_array};
+use crate::secret::{BarrierKey, LogKey, PathKey, PersistentKey, RootKey, random_array, wiping_deep_stack};
 
 const VERSION: u8 = 2;
 const TYPE_TAG: &str = "keystead/v1/keyring";
@@ -165,7 +165,7 @@ impl Keyring {
     /// Encrypts the keyring with a key derived from the root key.
     #[must_use]
     pub fn seal(&self, root: &RootKey, vault_id: VaultId, root_generation: u32) -> Vec<u8> {
-        self.seal_with_nonce(random_array(), root, vault_id, root_generation)
+        wiping_deep_stack(|| self.seal_with_nonce(random_array(), root, vault_id, root_generation))
     }
 
     fn seal_with_nonce(
@@ -202,10 +202,12 @@ impl Keyring {
         let nonce: [u8; 12] = nonce.try_into().expect("12 of 13 bytes are left");
         let mut text = Zeroizing::new(text.to_vec());
         let aad = aad(vault_id, root_generation);
-        cipher(root, vault_id, root_generation)
-            .decrypt_inout_detached(&nonce.into(), &aad, text.as_mut_slice().into(), tag.into())
-            .map_err(|_| KeyringError::NotAuthentic)?;
-        Self::decode(&text).ok_or(KeyringError::Malformed)
+        wiping_deep_stack(|| {
+            cipher(root, vault_id, root_generation)
+                .decrypt_inout_detached(&nonce.into(), &aad, text.as_mut_slice().into(), tag.into())
+                .map_err(|_| KeyringError::NotAuthentic)?;
+            Self::decode(&text).ok_or(KeyringError::Malformed)
+        })
     }
 
     fn encode(&self) -> Zeroizing<Vec<u8>> {

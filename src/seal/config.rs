@@ -12,7 +12,7 @@ use super::shamir::{CombineError, SharePoint, combine};
 use super::share::{Share, vault_tag};
 use super::wrap::{WrapError, WrappedRootKey};
 use crate::barrier::{Mac, SealConfigMac, VaultId, derive, root_commitment};
-use crate::secret::{Kek, RootKey};
+use crate::secret::RootKey;
 use subtle::ConstantTimeEq;
 
 const VERSION: u8 = 3;
@@ -507,7 +507,6 @@ impl SealConfig {
             return Err(UnsealError::NotEnough { given: points.len(), needed: set.threshold });
         }
         let kek = combine(points)?;
-        let kek = Kek::from_bytes(&kek);
         let root = seal.wrap.open(self.vault_id, &kek)?;
         self.verify(&root)?;
         Ok(root)

@@ -10,16 +10,7 @@ use std::sync::Arc;
 use super::auto_seal::{AutoSeal, SealError};
 use super::config::SealConfig;
 use super::rotation::NewRootKey;
-use super::shamir::{CombineError, SharePoint, combine};
 use crate::secret::Kek;
-
-/// Recovers the key-encryption key (KEK) from recovery shares.
-///
-/// # Errors
-/// [`CombineError`] if the shares cannot be combined. The caller has checked each of them.
-pub fn combine_recovery_shares(points: &[SharePoint]) -> Result<Kek, CombineError> {
-    combine(points).map(|kek| Kek::from_bytes(&kek))
-}
 
 impl SealConfig {
     /// Migrates the vault to auto seals, with a new root key.
@@ -39,7 +30,7 @@ impl SealConfig {
     /// Migrates the vault to a Shamir seal with a new root key. `None` without recovery shares.
     /// The recovery shares become unseal shares.
     ///
-    /// `kek` is the result of [`combine_recovery_shares`].
+    /// `kek` is the key that the recovery shares [`combine`](super::combine) to.
     #[must_use]
     pub fn migrate_to_shares(&self, kek: &Kek, now_ms: u64) -> Option<NewRootKey> {
         Some(self.with_new_root_key_for_shares(kek, self.recovery.clone()?, now_ms))
@@ -49,7 +40,7 @@ impl SealConfig {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::seal::{FileSeal, InitParams, Share, init};
+    use crate::seal::{FileSeal, InitParams, Share, SharePoint, init};
 
     fn points(shares: &[Share]) -> Vec<SharePoint> {
         shares.iter().map(|share| SharePoint { x: share.point.x, y: share.point.y.duplicate() }).collect()
@@ -68,7 +59,7 @@ mod tests {
         assert!(made.shares.iter().all(|share| config.check_recovery_share(share).is_ok()));
         let entry = config.auto_seals().next().unwrap();
         assert!(config.unwrap_root_with_seal(&*seal, entry).await.unwrap().ct_eq(&root));
-        let kek = combine_recovery_shares(&points(&made.shares[1..4])).unwrap();
+        let kek = crate::seal::combine(&points(&made.shares[1..4])).unwrap();
         let back = config.migrate_to_shares(&kek, 3).unwrap();
         assert!(!back.root.ct_eq(&root));
         let config = SealConfig::decode(&back.config.encode()).unwrap();

@@ -61,7 +61,6 @@ pub use file::FileSeal;
 pub use init::{
     BREAK_GLASS_SEAL, InitError, InitOutput, InitParams, SHAMIR_SEAL, create_shamir_config, init,
 };
-pub use migration::combine_recovery_shares;
 pub use pgp::{EncodedShares, PgpError, PgpKey, parse_keys, parse_share_holder_keys, remove_pgp_armor};
 pub use pkcs11::{
     HELPER_ROLE, HsmKeyFacts, HsmTokenFacts, KeyHsm, KeyHsms, Pkcs11Seal, current_program, object_label,

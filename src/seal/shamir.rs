@@ -16,7 +16,7 @@ use subtle::ConstantTimeEq as _;
 use zeroize::Zeroizing;
 
 use super::gf256::{invert, mul};
-use crate::secret::{ShareBytes, fill_key};
+use crate::secret::{Kek, ShareBytes, fill_key};
 
 /// The content of a share: the values of 32 polynomials at one x coordinate.
 pub struct SharePoint {
@@ -88,7 +88,7 @@ pub fn split(secret: &[u8; 32], shares: u8, threshold: u8) -> Result<Vec<SharePo
 fn all_recover(points: &[SharePoint], threshold: u8, secret: &[u8; 32]) -> bool {
     let threshold = usize::from(threshold);
     let mut groups = points.chunks_exact(threshold).chain(points.rchunks_exact(threshold).take(1));
-    groups.all(|group| combine(group).is_ok_and(|combined| combined[..].ct_eq(secret).into()))
+    groups.all(|group| combine(group).is_ok_and(|combined| combined.expose().ct_eq(secret).into()))
 }
 
 impl From<&Share> for SharePoint {
@@ -130,7 +130,7 @@ impl TryCryptoRng for KeyRng {}
 ///
 /// # Errors
 /// [`CombineError`] if there are no points, or x is 0 or repeated.
-pub fn combine(points: &[SharePoint]) -> Result<Zeroizing<[u8; 32]>, CombineError> {
+pub fn combine(points: &[SharePoint]) -> Result<Kek, CombineError> {
     if points.is_empty() {
         return Err(CombineError::NoShares);
     }
@@ -142,14 +142,14 @@ pub fn combine(points: &[SharePoint]) -> Result<Zeroizing<[u8; 32]>, CombineErro
             return Err(CombineError::RepeatedX { x: point.x });
         }
     }
-    let mut secret = Zeroizing::new([0; 32]);
-    for point in points {
-        let weight = weight_at_zero(point.x, points);
-        for (secret, y) in secret.iter_mut().zip(point.y.expose()) {
-            *secret ^= mul(weight, *y);
+    Ok(Kek::filled(|secret| {
+        for point in points {
+            let weight = weight_at_zero(point.x, points);
+            for (secret, y) in secret.iter_mut().zip(point.y.expose()) {
+                *secret ^= mul(weight, *y);
+            }
         }
-    }
-    Ok(secret)
+    }))
 }
 
 /// Returns the Lagrange basis polynomial of `x` at 0.
@@ -190,8 +190,8 @@ mod tests {
             assert_eq!(points.iter().map(|point| point.x).collect::<Vec<_>>(), [1, 2, 3, 4, 5]);
             for choice in 1_u32..32 {
                 let chosen: Vec<_> = points.iter().filter(|point| choice >> (point.x - 1) & 1 == 1).collect();
-                let combined = combine(&copy(&chosen)).unwrap();
-                assert_eq!(*combined == secret, choice.count_ones() >= u32::from(threshold), "{choice:b}");
+                let combined = *combine(&copy(&chosen)).unwrap().expose();
+                assert_eq!(combined == secret, choice.count_ones() >= u32::from(threshold), "{choice:b}");
             }
         }
     }
@@ -207,8 +207,8 @@ mod tests {
     fn maximum_of_255_shares_works() {
         let secret: [u8; 32] = crate::secret::random_array();
         let points = split(&secret, 255, 255).unwrap();
-        assert_eq!(*combine(&points).unwrap(), secret);
-        assert_ne!(*combine(&points[1..]).unwrap(), secret);
+        assert_eq!(*combine(&points).unwrap().expose(), secret);
+        assert_ne!(*combine(&points[1..]).unwrap().expose(), secret);
     }
 
     #[test]
@@ -221,10 +221,10 @@ mod tests {
     #[test]
     fn zero_and_repeated_x_are_refused() {
         let point = |x| SharePoint { x, y: ShareBytes::random() };
-        assert_eq!(combine(&[]).unwrap_err(), CombineError::NoShares);
-        assert_eq!(combine(&[point(1), point(0)]).unwrap_err(), CombineError::ZeroX);
-        assert_eq!(combine(&[point(0)]).unwrap_err(), CombineError::ZeroX);
-        assert_eq!(combine(&[point(3), point(1), point(3)]).unwrap_err(), CombineError::RepeatedX { x: 3 });
+        assert_eq!(combine(&[]).err().unwrap(), CombineError::NoShares);
+        assert_eq!(combine(&[point(1), point(0)]).err().unwrap(), CombineError::ZeroX);
+        assert_eq!(combine(&[point(0)]).err().unwrap(), CombineError::ZeroX);
+        assert_eq!(combine(&[point(3), point(1), point(3)]).err().unwrap(), CombineError::RepeatedX { x: 3 });
     }
 
     #[test]
@@ -260,7 +260,7 @@ mod tests {
                 .take(usize::from(threshold))
                 .map(|share| SharePoint::from(&share))
                 .collect();
-            prop_assert_eq!(*combine(&points).unwrap(), secret);
+            prop_assert_eq!(*combine(&points).unwrap().expose(), secret);
         }
     }
 }

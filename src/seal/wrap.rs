@@ -15,7 +15,7 @@ use subtle::ConstantTimeEq;
 use zeroize::Zeroizing;
 
 use crate::barrier::{Aad, VaultId};
-use crate::secret::{Kek, RootKey, random_array};
+use crate::secret::{Kek, RootKey, random_array, wiping_deep_stack};
 
 const TYPE_TAG: &str = "keystead/v1/wrap";
 
@@ -55,7 +55,7 @@ impl WrappedRootKey {
     #[must_use]
     pub fn seal(vault_id: VaultId, seal_name: &str, root_generation: u32, kek: &Kek, root: &RootKey) -> Self {
         let random = Randomness { wrap_id: random_array(), salt: random_array(), nonce: random_array() };
-        Self::seal_with(random, vault_id, seal_name, root_generation, kek, root)
+        wiping_deep_stack(|| Self::seal_with(random, vault_id, seal_name, root_generation, kek, root))
     }
 
     fn seal_with(
@@ -93,6 +93,10 @@ impl WrappedRootKey {
     /// [`WrapError::WrongKey`] if the commitment does not match the KEK, the vault or a field;
     /// [`WrapError::Damaged`] if it matches, but the ciphertext was changed.
     pub fn open(&self, vault_id: VaultId, kek: &Kek) -> Result<RootKey, WrapError> {
+        wiping_deep_stack(|| self.decrypt(vault_id, kek))
+    }
+
+    fn decrypt(&self, vault_id: VaultId, kek: &Kek) -> Result<RootKey, WrapError> {
         let fields = self.fields(vault_id);
         let keys = self.keys(&fields, kek);
         if !bool::from(keys[32..].ct_eq(&self.commit)) {
@@ -221,5 +225,30 @@ mod tests {
         );
         let mixed = WrappedRootKey { ciphertext: two.ciphertext, nonce: two.nonce, ..one };
         assert_eq!(mixed.open(VAULT, &kek()).err(), Some(WrapError::Damaged));
+    }
+
+    #[test]
+    fn work_with_the_keys_of_a_seal_leaves_no_copy_on_the_stack() {
+        use crate::{
+            barrier::{Mac, PeerMac, derive},
+            seal::shamir::{combine, split},
+            secret::leaves_on_stack,
+        };
+        let (vault, kek, root) = (VaultId([1; 16]), Kek::random(), RootKey::random());
+        let wrap = WrappedRootKey::seal(vault, "shamir", 1, &kek, &root);
+        let (points, peer) = (split(kek.expose(), 3, 2).unwrap(), derive::<PeerMac>(&root, vault, 1));
+        assert!(leaves_on_stack(kek.expose(), &|| _ = std::hint::black_box([*kek.expose(); 64])));
+        let steps: [(&str, &dyn Fn()); 5] = [
+            ("seal", &|| drop(WrappedRootKey::seal(vault, "shamir", 1, &kek, &root))),
+            ("open", &|| drop(wrap.open(vault, &kek))),
+            ("combine", &|| drop(combine(&points))),
+            ("derive", &|| drop(derive::<PeerMac>(&root, vault, 1))),
+            ("mac", &|| drop(Mac::new(peer.expose(), "tag"))),
+        ];
+        for (step, work) in steps {
+            for (name, key) in [("KEK", kek.expose()), ("root", root.expose()), ("derived", peer.expose())] {
+                assert!(!leaves_on_stack(key, work), "{step} leaves the {name} key");
+            }
+        }
     }
 }

@@ -5,7 +5,7 @@ use parking_lot::Mutex;
 use sha2::Sha256;
 use zeroize::Zeroizing;
 
-use super::{Locked, fill_random};
+use super::{Locked, fill_random, wiping_deep_stack};
 
 const STIR_TAG: &[u8] = b"keystead/v1/entropy-pool";
 const KEY_TAG: &[u8] = b"keystead/v1/entropy";
@@ -20,8 +20,10 @@ pub fn add_entropy(bytes: &[u8]) {
     let mut pool = POOL.lock();
     let mut next = Locked::new(Zeroizing::new([0; 32]));
     let former = pool.as_ref().map(|pool| &pool.expose()[..]);
-    let extracted = Hkdf::<Sha256>::new(former, bytes);
-    extracted.expand(STIR_TAG, &mut next.expose_mut()[..]).expect("HKDF-SHA256 can derive 32 bytes");
+    wiping_deep_stack(|| {
+        let extracted = Hkdf::<Sha256>::new(former, bytes);
+        extracted.expand(STIR_TAG, &mut next.expose_mut()[..]).expect("HKDF-SHA256 can derive 32 bytes");
+    });
     *pool = Some(next);
 }
 
@@ -36,8 +38,10 @@ pub fn fill_key(key: &mut [u8]) {
     fill_random(key);
     let pool = POOL.lock();
     if let Some(pool) = &*pool {
-        let extracted = Hkdf::<Sha256>::new(Some(&*key), &pool.expose()[..]);
-        extracted.expand(KEY_TAG, key).expect("keys are shorter than 8160 bytes");
+        wiping_deep_stack(|| {
+            let extracted = Hkdf::<Sha256>::new(Some(&*key), &pool.expose()[..]);
+            extracted.expand(KEY_TAG, key).expect("keys are shorter than 8160 bytes");
+        });
     }
 }
 

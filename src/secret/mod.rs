@@ -29,7 +29,9 @@ pub use bytes::SecretBytes;
 pub use entropy::{add_entropy, fill_key};
 pub use keys::{BarrierKey, DerivedKey, Kek, LogKey, PathKey, PersistentKey, RootKey, ShareBytes};
 pub use lock::{Locked, can_lock, disable_core_dumps, mlock_failures, set_mlock};
-pub(crate) use stack::wiping_stack;
+#[cfg(test)]
+pub(crate) use stack::leaves_on_stack;
+pub(crate) use stack::{wiping_deep_stack, wiping_stack};
 pub use text::SecretString;
 
 /// Fills `bytes` from the operating system's random generator.

@@ -256,9 +256,11 @@ impl TokenKey {
 
     /// Creates the HMAC state from the key of another vault, whose snapshot was restored at `since_ms`.
     pub fn restored(key: &DerivedKey<TokenHashing>, since_ms: u64) -> Self {
-        let mut mac = Hmac::new_from_slice(key.expose()).expect("HMAC accepts keys of every length");
-        mac.update(b"keystead/v1/token-path");
-        Self { state: Locked::new(HmacState(mac)), since_ms }
+        crate::secret::wiping_deep_stack(|| {
+            let mut mac = Hmac::new_from_slice(key.expose()).expect("HMAC accepts keys of every length");
+            mac.update(b"keystead/v1/token-path");
+            Self { state: Locked::new(HmacState(mac)), since_ms }
+        })
     }
 }
 

@@ -12,7 +12,7 @@ use crate::{
     core::node::Warning,
     logical::ApiError,
     node::{VaultNode, sleep_while_running},
-    seal::{SealConfig, Share, SharePoint, ShareRejection, ShareSet, combine_recovery_shares},
+    seal::{SealConfig, Share, SharePoint, ShareRejection, ShareSet, combine},
     secret::{Kek, RootKey},
 };
 
@@ -119,7 +119,7 @@ impl VaultNode {
                 ApprovedMigration::ToSeals,
             ));
         }
-        let kek = combine_recovery_shares(points).map_err(|e| invalid(&e))?;
+        let kek = combine(points).map_err(|e| invalid(&e))?;
         for seal in self.settings.seals.all() {
             if let Some(Ok(root)) = self.ask_seal(&**seal, config).await {
                 return Ok((root, ApprovedMigration::ToShares(kek)));

@@ -307,7 +307,7 @@ fn invalid_sets_of_shares_do_not_unseal() {
 fn modified_configuration_does_not_unseal() {
     let made = made();
     let enough = points(&made.shares[..3]);
-    let kek = Kek::from_bytes(&combine(&enough).unwrap());
+    let kek = combine(&enough).unwrap();
     let vault_id = made.seal_config.vault_id;
 
     let mut other_root = made.seal_config.clone();

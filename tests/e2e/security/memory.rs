@@ -61,7 +61,7 @@ fn keys_of(cluster: &Cluster, data: &Path) -> Vec<Needle> {
     let keyring = record(data, KEYRING, |bytes| Keyring::open(bytes, &root, vault, generation).ok());
     let mut keys = vec![
         Needle::new("root key", root.expose()),
-        Needle::new("key of the wrap", &*combine(&points).unwrap()),
+        Needle::new("key of the wrap", combine(&points).unwrap().expose()),
         Needle::new("join key", derive::<JoinMac>(&root, vault, generation).expose()),
         Needle::new("peer key", derive::<PeerMac>(&root, vault, generation).expose()),
         Needle::new(
