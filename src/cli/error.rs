@@ -89,6 +89,7 @@ impl<T> Context<T> for Result<T, RequestError> {
 impl Invocation<'_, '_> {
     /// Prints the error of `outcome`, if it has one, and returns the exit code.
     /// A command calls this only if it continues after the error.
+    #[must_use]
     pub fn report(&mut self, outcome: Outcome) -> i32 {
         let Err(error) = outcome else { return 0 };
         match &error.message {

@@ -282,8 +282,7 @@ fn print_report(invocation: &mut Invocation<'_, '_>, report: &VerifyReport, node
             "proved": fault.is_none(),
             "unproven": report.unproven,
         });
-        let printed = output::print(ui, format, shown.into());
-        invocation.report(printed);
+        output::print(ui, format, shown.into())?;
         return exit(code);
     }
     match &fault {

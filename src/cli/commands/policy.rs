@@ -380,8 +380,7 @@ fn test(invocation: &mut Invocation<'_, '_>, flags: &TestFlags) -> Outcome {
             "rule": decision.pattern,
             "sources": sources,
         });
-        let printed = output::print(ui, format, shown.into());
-        invocation.report(printed);
+        output::print(ui, format, shown.into())?;
     }
     exit(if allowed { 0 } else { 2 })
 }

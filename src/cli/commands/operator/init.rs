@@ -81,8 +81,7 @@ fn print_status(invocation: &mut Invocation<'_, '_>, session: &Session) -> Outco
     if format == Format::Table {
         ui.output(if initialized { "Vault is initialized" } else { "Vault is not initialized" });
     } else {
-        let printed = output::print(ui, format, Document::object([("Initialized", initialized)]));
-        invocation.report(printed);
+        output::print(ui, format, Document::object([("Initialized", initialized)]))?;
     }
     exit(if initialized { 0 } else { 2 })
 }

@@ -438,7 +438,8 @@ fn retry_rejected_key<T>(
             Ok(response) => return Ok(response),
             Err(error) if left == 0 || error.status() != Some(400) => return Err(Error::api(doing, &error)),
             Err(error) => {
-                invocation.report(Err(Error::api(doing, &error)));
+                // The user enters the key again, so the exit code does not count.
+                let _ = invocation.report(Err(Error::api(doing, &error)));
             }
         }
     }
