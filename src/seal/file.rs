@@ -17,7 +17,7 @@ use zeroize::Zeroizing;
 
 use super::auto_seal::{AutoSeal, SealError, SealReport, SealedKek};
 use super::config::SealKind;
-use crate::secret::{Kek, SecretBytes, fill_random, random_array};
+use crate::secret::{Kek, SecretBytes, fill_random, random_array, wiping_deep_stack};
 
 /// First byte of a blob: `format[1] nonce[12] ciphertext[32] tag[16]`.
 const FORMAT: u8 = 1;
@@ -158,11 +158,11 @@ impl AutoSeal for FileSeal {
     }
 
     fn encrypt<'a>(&'a self, kek: &'a Kek, aad: &'a [u8]) -> BoxFuture<'a, Result<SealedKek, SealError>> {
-        Box::pin(std::future::ready(self.encrypt_now(kek, aad)))
+        Box::pin(std::future::ready(wiping_deep_stack(|| self.encrypt_now(kek, aad))))
     }
 
     fn decrypt<'a>(&'a self, sealed: &'a SealedKek, aad: &'a [u8]) -> BoxFuture<'a, Result<Kek, SealError>> {
-        Box::pin(std::future::ready(self.decrypt_now(sealed, aad)))
+        Box::pin(std::future::ready(wiping_deep_stack(|| self.decrypt_now(sealed, aad))))
     }
 
     fn random(&self, _len: usize) -> BoxFuture<'_, Result<Option<SecretBytes>, SealError>> {
@@ -205,6 +205,17 @@ mod tests {
             );
         }
         assert_eq!(fs::metadata(&seal.path).unwrap().permissions().mode() & 0o777, 0o600);
+    }
+
+    #[test]
+    fn no_key_stays_on_the_stack() {
+        let (_dir, seal) = seal();
+        let kek = Kek::random();
+        let sealed = seal.encrypt_now(&kek, b"").unwrap();
+        for key in [&kek, &seal.key().unwrap()] {
+            assert!(!crate::secret::leaves_on_stack(key.expose(), &|| drop(seal.encrypt(&kek, b""))));
+            assert!(!crate::secret::leaves_on_stack(key.expose(), &|| drop(seal.decrypt(&sealed, b""))));
+        }
     }
 
     #[test]
