@@ -11,7 +11,7 @@ use serde::Serialize;
 use super::GoDuration;
 use crate::{config::nearest, logical::fields};
 
-/// Declares a struct whose fields are flags, in the order of the help text.
+/// Declares a struct with one field for each flag. The help text lists the flags in this order.
 ///
 /// - `dry_run: bool => "Help text."` is the flag `-dry-run`. The type is a [`FlagValue`].
 ///   A keyword gets an underscore: `type_` is `-type`.
@@ -97,7 +97,7 @@ pub trait FlagValue {
     }
 }
 
-/// Implements [`FlagValue`] for types whose last occurrence counts.
+/// Implements [`FlagValue`] for single values. If a flag is repeated, the last value counts.
 macro_rules! single_values {
     ($($type:ty, $placeholder:literal, $parse:expr;)*) => {$(
         impl FlagValue for $type {

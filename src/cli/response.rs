@@ -35,7 +35,7 @@ pub fn print<'a, T: Deserialize<'a>>(
 /// Returns the names that the fields of a struct have in JSON, in their order.
 pub fn field_names<'a, T: Deserialize<'a>>() -> &'static [&'static str] {
     let mut names = FieldNames(&[]);
-    // It fails as soon as it has got the names.
+    // `FieldNames` records the names, and then always returns an error.
     drop(T::deserialize(&mut names));
     names.0
 }

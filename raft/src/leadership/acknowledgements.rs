@@ -1,7 +1,7 @@
 //! The newest message of this leader that a majority has answered. Reads depend on its time.
 //!
-//! openraft keeps such a time, too, but 0.10.0-alpha.37 can date it too late. It credits the answer to
-//! an append to all appends that end at the same entry, also to later ones that never arrived.
+//! openraft 0.10.0-alpha.37 records this time, too, but its value can be too late. openraft credits
+//! an answer to all appends that end at the same entry, also to later ones that never arrived.
 //! An answer that a partition held back would then renew the lease of a leader that was replaced.
 
 use std::{

@@ -24,7 +24,7 @@ pub struct SealStatus {
     pub progress: u64,
     /// Id of this unseal attempt; empty before the first share.
     pub nonce: String,
-    /// The version of Vault whose API this is.
+    /// The Vault version that the server is compatible with, such as `2.0.1+keystead`.
     pub version: String,
     pub keystead_version: Option<String>,
     pub build_date: String,

@@ -42,7 +42,7 @@ fn unreadable(error: impl std::fmt::Display) -> RequestError {
 impl Api {
     /// Checks that the server accepts the token. Returns its seal status.
     pub async fn check(&self) -> Result<SealStatus, RequestError> {
-        // It has no envelope, although it can have the field `warnings`.
+        // The seal status is plain JSON. `Envelope` would mistake its field `warnings` for an envelope.
         let status = self.response_body("GET", "sys/seal-status", None).await?;
         self.read_once(OWN_TOKEN).await?;
         let status = status.map_or(Ok(Value::Null), |body| serde_json::from_slice(&body));
