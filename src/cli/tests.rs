@@ -452,7 +452,10 @@ fn migration_reads_a_seal_status_with_warnings() {
 
 #[test]
 fn result_that_cannot_be_printed_is_a_failure() {
-    let server = Server::with_responses(&[("GET", "/v1/sys/init", 200, r#"{"initialized":true}"#)]);
+    let server = Server::with_responses(&[
+        ("GET", "/v1/sys/seal-status", 200, SEALED),
+        ("GET", "/v1/sys/init", 200, r#"{"initialized":true}"#),
+    ]);
     let outcome = run_line(&server, "operator init -status -format=pretty");
     assert!(outcome.err.contains("cannot use the pretty formatter"), "{}", outcome.err);
     assert_eq!(outcome.code, 1);
