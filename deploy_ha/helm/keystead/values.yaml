@@ -97,7 +97,7 @@ server:
   # Further arguments of `keystead server`, separated by spaces.
   extraArgs: ""
 
-  # Environment variables, for example of the seal (docs/hsm.md, docs/operations.md).
+  # Environment variables, for example of the seal (docs/hsm.md, docs/operations/auto-unseal.md).
   extraEnvironmentVars: {}
     # VAULT_SEAL_TYPE: awskms
     # VAULT_AWSKMS_SEAL_KEY_ID: alias/keystead

@@ -402,7 +402,7 @@ async fn empty_or_damaged_directories_are_not_recovered() {
     assert!(!cluster.at(leader).data_dir().join("recovery").exists());
 }
 
-/// The transcript in `docs/operations.md`, from the first symptom to the recovery.
+/// The transcript in `docs/operations/outages.md`, from the first symptom to the recovery.
 #[tokio::test]
 async fn messages_about_a_lost_quorum_lead_to_the_recovery() {
     let cluster = ready_cluster().await;

@@ -1,4 +1,4 @@
-//! Runs sections of `docs/operations.md` as they are printed, on the node n3 of a real cluster.
+//! Runs sections of `docs/operations/` as they are printed, on the node n3 of a real cluster.
 
 use std::{fs, path::Path, process::Stdio, time::Duration};
 
@@ -7,7 +7,10 @@ use tokio::{io::AsyncWriteExt as _, process::Command};
 
 use crate::common::{BINARY, ready_cluster};
 
-const GUIDE: &str = include_str!("../../../docs/operations.md");
+const GUIDE: &str = concat!(
+    include_str!("../../../docs/operations/nodes.md"),
+    include_str!("../../../docs/operations/access.md")
+);
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// Index of the node on which the commands are typed.
 const NODE: usize = 2;
