@@ -60,7 +60,11 @@ pub fn main(args: Vec<OsString>) -> i32 {
     let environment = Environment::from_process();
     let mut ui = Ui::from_process(&environment);
     // Commands handle key shares, tokens and root keys, which a core dump would write to disk.
-    if let Err(error) = crate::secret::disable_core_dumps() {
+    let disabled = match args.get(1).is_some_and(|command| command == "run") {
+        true => crate::secret::disable_core_dumps_until_exec(),
+        false => crate::secret::disable_core_dumps(),
+    };
+    if let Err(error) = disabled {
         ui.warn(&format!("Cannot disable core dumps: a crash may write secrets to disk ({error})"));
     }
     let mut texts = Vec::with_capacity(args.len());
@@ -143,6 +147,8 @@ struct Command {
     pub takes_pairs: bool,
     /// Whether the arguments are files. Flags may also follow them.
     pub takes_files: bool,
+    /// Whether the arguments are the command line of another program. It must follow `--`.
+    pub takes_command: bool,
     /// Exit code for invalid flags.
     pub usage_error_code: i32,
     /// The function that runs the command, in [`WithFlags`] or [`NoFlags`]. `None` for a group.
@@ -160,6 +166,7 @@ impl Command {
         has_format_flag: false,
         takes_pairs: false,
         takes_files: false,
+        takes_command: false,
         usage_error_code: 1,
         run: None,
     };
@@ -404,6 +411,10 @@ fn split(args: &[String]) -> CommandLine {
     line.command = commands::all().filter(named).max_by_key(|command| command.name.len());
     line.unknown = line.command.is_none();
     line.arguments = words[line.command.map_or(0, |command| command.name.split(' ').count())..].to_vec();
+    // If `--` is missing, a `-h` for the other program must not end this one with success.
+    if line.command.is_some_and(|command| command.takes_command) {
+        line.help &= line.arguments.iter().take_while(|arg| *arg != "--").all(|arg| arg.starts_with('-'));
+    }
     line
 }
 
@@ -413,7 +424,7 @@ fn parse(command: &Command, invocation: &mut Invocation<'_, '_>, own: Option<&mu
     let arguments = std::mem::take(&mut invocation.args);
     let named = find_global_flag(&arguments, "format", true)
         .or_else(|| invocation.environment.non_empty("FORMAT").map(str::to_owned));
-    let has_format = command.calls_api || command.has_format_flag;
+    let has_format = (command.calls_api || command.has_format_flag) && !command.takes_command;
     let format = if has_format { named.unwrap_or_default() } else { String::new() };
     let Some(format) = (if format.is_empty() { Some(Format::Table) } else { Format::parse(&format) }) else {
         let hint = flags::hint("", &format, &["table", "json", "yaml", "raw", "pretty"]);
@@ -430,7 +441,15 @@ fn parse(command: &Command, invocation: &mut Invocation<'_, '_>, own: Option<&mu
     }
     let parse = if command.takes_files { flags::parse_interspersed } else { flags::parse };
     invocation.args = parse(&mut table, &arguments).map_err(invalid)?;
-    warn_about_ignored_flags(command, &invocation.args, invocation.ui);
+    if command.takes_command {
+        let follows_dashes = arguments.iter().nth_back(invocation.args.len()).is_some_and(|arg| arg == "--");
+        if invocation.args.is_empty() || !follows_dashes {
+            let usage = format!("{} {} {}", invocation.program.command(), command.name, command.arguments);
+            return Err(invalid(format!("The options must be followed by -- and a command: {usage}")));
+        }
+    } else {
+        warn_about_ignored_flags(command, &invocation.args, invocation.ui);
+    }
     if format == Format::Raw && !command.has_raw_format() {
         return Err(invalid("This command does not support the -format=raw option.".to_owned()));
     }

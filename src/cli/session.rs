@@ -53,6 +53,14 @@ impl Session {
     /// # Errors
     /// A message about an invalid address, file or variable.
     pub fn open(invocation: &Invocation<'_, '_>) -> Result<Session, String> {
+        Session::with_token(invocation, effective_token(invocation.environment)?)
+    }
+
+    /// As [`Session::open`], but with `token` instead of the user's token.
+    ///
+    /// # Errors
+    /// As [`Session::open`].
+    pub fn with_token(invocation: &Invocation<'_, '_>, token: Option<Token>) -> Result<Session, String> {
         let (settings, flags, environment) =
             (invocation.settings(), &invocation.http, invocation.environment);
         let address = settings.address().unwrap_or(DEFAULT_ADDRESS).to_owned();
@@ -60,7 +68,7 @@ impl Session {
         let first = addresses.next().ok_or("the list of addresses is empty")?;
         let mut config = ClientConfig::new(first);
         config.further_addresses = addresses.collect();
-        config.token = effective_token(environment)?;
+        config.token = token;
         config.namespace = settings.namespace();
         config.headers = settings.headers()?;
         config.timeout = settings.timeout()?;

@@ -57,6 +57,19 @@ pub fn disable_core_dumps() -> io::Result<()> {
     Ok(())
 }
 
+/// As [`disable_core_dumps`], but on Linux without effect on a program that replaces this process.
+/// That program would inherit a resource limit, and could not raise it again.
+///
+/// # Errors
+/// The error of the operating system.
+pub fn disable_core_dumps_until_exec() -> io::Result<()> {
+    #[cfg(target_os = "linux")]
+    if rustix::process::set_dumpable_behavior(rustix::process::DumpableBehavior::NotDumpable).is_ok() {
+        return Ok(());
+    }
+    disable_core_dumps()
+}
+
 /// A value in locked heap memory that never moves.
 /// It is zeroized on drop, before the memory is unlocked.
 ///

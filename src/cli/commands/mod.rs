@@ -20,6 +20,7 @@ mod operator;
 mod path_help;
 mod policy;
 mod print;
+mod run;
 mod secrets;
 mod server;
 mod status;
@@ -54,6 +55,7 @@ pub fn all() -> impl Iterator<Item = &'static Command> {
         path_help::COMMANDS,
         policy::COMMANDS,
         print::COMMANDS,
+        run::COMMANDS,
         secrets::COMMANDS,
         server::COMMANDS,
         status::COMMANDS,

@@ -14,6 +14,7 @@
 
 mod fixture;
 mod normalize;
+mod run;
 
 use std::fmt::Write as _;
 use std::path::PathBuf;
@@ -105,6 +106,9 @@ transcripts! {
     names
     members
     operator
+    run_logins
+    run_process
+    run_secrets
     secrets
     transit
 }

@@ -261,6 +261,11 @@ async fn clients_log_in(cluster: &keystead_chaos::Cluster, directory: &Path, jwt
     let output =
         cluster.cli(0).run(&["login", "-method=kubernetes", "-token-only", "role=web", &path]).await.unwrap();
     assert!(output.stdout.starts_with("hvs."), "{}", output.stderr);
+    let file = format!("-jwt-file={}", token_file.display());
+    let run =
+        ["run", "-method=kubernetes", "-role=web", &file, "-secret=secret/web", "--", "printenv", "password"];
+    let output = cluster.cli(0).run(&run).await.unwrap();
+    assert_eq!((output.stdout.as_str(), output.stderr.as_str()), ("of the shop\n", ""));
 
     let variables = Environment::default().with("VAULT_ADDR", &url).with("VAULT_CACERT", &ca_file);
     let variables = variables.with("VAULT_KUBERNETES_ROLE", "web").with("VAULT_JWT_FILE", &token_file);

@@ -14,6 +14,7 @@ mod versions;
 
 use serde_json::Value;
 
+pub use self::mount::SecretLocation;
 use crate::cli::{Command, Context, Invocation, NoFlags, Outcome, Session, WithFlags};
 
 /// Help text of `-mount`.

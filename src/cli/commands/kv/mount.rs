@@ -24,17 +24,20 @@ impl SecretLocation {
         mount: Option<&str>,
     ) -> Outcome<SecretLocation> {
         let name = invocation.args.first().map(|name| secret_path(name)).unwrap_or_default();
-        let given = mount.map(|mount| trim_path(mount).to_owned());
-        let asked = given.as_deref().unwrap_or(&name);
-        match look_up_mount(session, asked) {
-            Ok((mount, versioned)) => {
-                let mount_was_given = given.is_some();
-                let mount = given.unwrap_or_else(|| trim_path(&mount).to_owned());
-                Ok(SecretLocation { mount, name, mount_was_given, versioned })
-            }
-            // The message of the server needs no prefix.
-            Err(error) => Err(Error::api("", &error)),
-        }
+        // The message of the server needs no prefix.
+        SecretLocation::find(session, name, mount).map_err(|error| Error::api("", &error))
+    }
+
+    /// Asks the server for the mount of the secret `name`. With `mount`, the name is relative to it.
+    pub fn find(
+        session: &Session,
+        name: String,
+        mount: Option<&str>,
+    ) -> Result<SecretLocation, RequestError> {
+        let given = mount.map(trim_path);
+        let (found, versioned) = look_up_mount(session, given.unwrap_or(&name))?;
+        let mount = given.unwrap_or(trim_path(&found)).to_owned();
+        Ok(SecretLocation { mount, name, mount_was_given: given.is_some(), versioned })
     }
 
     /// Returns the API path for an operation: `data`, `metadata`, `delete` and so on.
