@@ -15,6 +15,7 @@
 mod fixture;
 mod normalize;
 mod run;
+mod tutorial;
 
 use std::fmt::Write as _;
 use std::path::PathBuf;
