@@ -16,8 +16,10 @@ fn main() {
     if std::env::var("PROFILE").is_ok_and(|profile| profile == "debug") {
         return;
     }
-    // Git appends a line here for every commit and checkout.
-    println!("cargo::rerun-if-changed=.git/logs/HEAD");
+    if std::env::var_os("KEYSTEAD_COMMIT").is_none() {
+        // Git appends a line here for every commit and checkout.
+        println!("cargo::rerun-if-changed=.git/logs/HEAD");
+    }
     let set = |name: &str, value: Option<String>| {
         if let Some(value) = std::env::var(name).ok().or(value) {
             println!("cargo::rustc-env={name}={value}");
