@@ -14,7 +14,7 @@ WORKDIR /build
 COPY . .
 RUN [ -f keystead ] || { cargo build --locked --profile dist --bin keystead && cp target/dist/keystead .; }
 
-# Scanners for vulnerable packages read status.d.
+# Scanners for vulnerable packages read status.d and os-release.
 RUN set -e; mkdir -p /image/etc /image/usr/bin /image/var/lib/dpkg/status.d; \
     for package in libc6 libgcc-s1 libstdc++6 ca-certificates; do \
         dpkg -s "$package" >"/image/var/lib/dpkg/status.d/$package"; \
@@ -24,6 +24,7 @@ RUN set -e; mkdir -p /image/etc /image/usr/bin /image/var/lib/dpkg/status.d; \
     echo /etc/ssl/certs/ca-certificates.crt >>/files; \
     tar -cPf /files.tar -T /files; \
     tar -xf /files.tar -C /image; \
+    cp /usr/lib/os-release /image/etc/; \
     cp keystead /image/usr/bin/; \
     ln -s keystead /image/usr/bin/vault; \
     echo 'keystead:x:100:1000::/tmp:/usr/sbin/nologin' >/image/etc/passwd; \
