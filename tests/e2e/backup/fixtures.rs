@@ -1,4 +1,4 @@
-//! The snapshot and the data directory of the oldest supported format keep working. See `tests/fixtures`.
+//! The snapshots and data directories of all releases keep working. See `tests/fixtures`.
 
 use std::{
     fs::File,
@@ -13,11 +13,11 @@ use crate::common::one_node;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The commits that wrote a fixture.
-const COMMITS: [&str; 1] = ["6e1e4078"];
+/// The folders of `tests/fixtures`.
+const RELEASES: [&str; 2] = ["6e1e4078", "0.1.0"];
 
-fn file(commit: &str, name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures").join(commit).join(name)
+fn file(release: &str, name: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures").join(release).join(name)
 }
 
 /// One node with the settings of `make.py`.
@@ -27,28 +27,28 @@ fn builder() -> Builder {
 
 #[tokio::test]
 async fn snapshot_of_an_earlier_release_is_restored() {
-    for commit in COMMITS {
+    for release in RELEASES {
         let cluster = builder().start().await.unwrap();
-        let path = file(commit, "vault.snap").display().to_string();
+        let path = file(release, "vault.snap").display().to_string();
         let restored = cluster.cli(0).run(&["operator", "raft", "snapshot", "restore", &path]).await.unwrap();
         assert_eq!(restored.code, 0, "{}", restored.stderr);
-        unseal_and_use(&cluster, commit).await;
+        unseal_and_use(&cluster, release).await;
     }
 }
 
 #[tokio::test]
 async fn data_directory_of_an_earlier_release_is_opened() {
-    for commit in COMMITS {
+    for release in RELEASES {
         let cluster = builder().prepare().await.unwrap();
-        let archive = flate2::read::GzDecoder::new(File::open(file(commit, "data.tar.gz")).unwrap());
+        let archive = flate2::read::GzDecoder::new(File::open(file(release, "data.tar.gz")).unwrap());
         tar::Archive::new(archive).unpack(cluster.at(0).data_dir()).unwrap();
         cluster.at(0).start().await.unwrap();
-        unseal_and_use(&cluster, commit).await;
+        unseal_and_use(&cluster, release).await;
     }
 }
 
-async fn unseal_and_use(cluster: &Cluster, commit: &str) {
-    let fixture: Value = serde_json::from_reader(File::open(file(commit, "fixture.json")).unwrap()).unwrap();
+async fn unseal_and_use(cluster: &Cluster, release: &str) {
+    let fixture: Value = serde_json::from_reader(File::open(file(release, "fixture.json")).unwrap()).unwrap();
     let text = |name: &str| fixture[name].as_str().unwrap().to_owned();
     let node = cluster.at(0);
     node.set_token(&text("root_token"));
@@ -60,6 +60,10 @@ async fn unseal_and_use(cluster: &Cluster, commit: &str) {
     for (path, expected) in fixture["reads"].as_object().unwrap() {
         let data = get(path).await;
         assert!(contains(&data, expected), "{path}: {data} does not contain {expected}");
+    }
+    for write in fixture["writes"].as_array().into_iter().flatten() {
+        let response = put(write["path"].as_str().unwrap(), write["body"].clone()).await.json();
+        assert!(contains(&response, &write["response"]), "{write} is answered with {response}");
     }
     assert_eq!(node.put("team/app", &json!({ "n": 4 })).await.unwrap(), 4);
     let unwrapped = put("sys/wrapping/unwrap", json!({ "token": text("wrapping_token") })).await;
@@ -80,8 +84,8 @@ async fn unseal_and_use(cluster: &Cluster, commit: &str) {
         tokens.push(response["auth"]["client_token"].as_str().unwrap().to_owned());
     }
     assert_eq!(put("auth/userpass/login/locked", json!({ "password": "correct" })).await.status, 400);
-    tokens.push(log_in_with_certificate(cluster, commit, "web").await.unwrap());
-    assert_eq!(log_in_with_certificate(cluster, commit, "revoked").await, None);
+    tokens.push(log_in_with_certificate(cluster, release, "web").await.unwrap());
+    assert_eq!(log_in_with_certificate(cluster, release, "revoked").await, None);
     for token in tokens {
         let client = node.client().with_token(token);
         assert_eq!(client.call("GET", "v1/app", None).await.unwrap().status, 200);
@@ -113,8 +117,8 @@ fn contains(found: &Value, expected: &Value) -> bool {
 }
 
 /// Returns the token of a login. `None` if it is refused.
-async fn log_in_with_certificate(cluster: &Cluster, commit: &str, name: &str) -> Option<String> {
-    let path = |name: String| file(commit, &name).display().to_string();
+async fn log_in_with_certificate(cluster: &Cluster, release: &str, name: &str) -> Option<String> {
+    let path = |name: String| file(release, &name).display().to_string();
     let cli = cluster.cli(0).with("VAULT_CLIENT_CERT", path(format!("{name}.pem")));
     let cli = cli.with("VAULT_CLIENT_KEY", path(format!("{name}-key.pem")));
     let login = cli.run(&["write", "-force", "-field=token", "auth/cert/login"]).await.unwrap();
