@@ -30,6 +30,7 @@ use crate::{
         lockout::{self, FailedLogins},
         login_response, reads, renew_groups, route, writes,
     },
+    identity::Kind,
     identity::fold_alias,
     logical::{
         ApiError, HandlerResult,
@@ -175,7 +176,8 @@ fn login(request: &EngineRequest<'_>, fields: LoginFields, view: &mut MountView)
         Verdict::Refused { name, check, reason } => {
             let is_known = name.is_some()
                 || view.get::<StoredPassword>(&[PASSWORDS, sent])?.is_some()
-                || mappings::has_user(sent, view)?;
+                || mappings::has_user(sent, view)?
+                || view.identity().id_by_alias(Kind::Entity, &request.mount.accessor, sent)?.is_some();
             log.failed(if is_known { sent } else { "" }, check, reason);
             // Known users are always counted, so a flood of names does not switch their lockout off.
             let needs_room = !is_known && !failed_logins.is_stored();

@@ -53,10 +53,16 @@ async fn unknown_ldap_names_get_at_most_10_000_failure_counts() {
             })
         });
     }
+    let alias = json!({ "name": "seen", "mount_accessor": node.data("sys/auth/ldap").await["accessor"] });
+    node.write("identity/entity-alias", &alias.to_string()).await.unwrap();
     // With `discoverdn`, the search finds no user. Without it, the bind fails as for a wrong password.
-    for (name, discoverdn, counts) in
-        [("ana", true, 10_000), ("ben", true, 10_000), ("cy", false, 10_000), ("known", false, 10_001)]
-    {
+    for (name, discoverdn, counts) in [
+        ("ana", true, 10_000),
+        ("ben", true, 10_000),
+        ("cy", false, 10_000),
+        ("known", false, 10_001),
+        ("seen", false, 10_002),
+    ] {
         let url = directory(if discoverdn { &[(SEARCH, 0)] } else { &[(BIND, INVALID_CREDENTIALS)] }).await;
         let config = json!({ "url": url, "userdn": "dc=a", "discoverdn": discoverdn });
         node.write("auth/ldap/config", &config.to_string()).await.unwrap();
