@@ -4,7 +4,7 @@ use std::{
     fs, io,
     net::{TcpListener, ToSocketAddrs as _},
     os::unix::{
-        fs::{FileTypeExt as _, PermissionsExt as _, chown},
+        fs::{FileTypeExt as _, MetadataExt as _, PermissionsExt as _, chown},
         net::{UnixListener, UnixStream},
     },
     path::{Path, PathBuf},
@@ -44,12 +44,28 @@ pub struct Listener {
 }
 
 /// The file of a Unix socket. It is removed when this value is dropped.
-struct SocketFile(PathBuf);
+struct SocketFile {
+    path: PathBuf,
+    /// Its inode and the time of its creation. The next server may have bound the path meanwhile.
+    id: Option<(u64, i64, i64)>,
+}
+
+impl SocketFile {
+    fn new(path: &Path) -> Self {
+        Self { path: path.to_owned(), id: Self::id_at(path) }
+    }
+
+    fn id_at(path: &Path) -> Option<(u64, i64, i64)> {
+        fs::symlink_metadata(path).ok().map(|file| (file.ino(), file.mtime(), file.mtime_nsec()))
+    }
+}
 
 impl Drop for SocketFile {
     fn drop(&mut self) {
-        // The file may have been removed already.
-        drop(fs::remove_file(&self.0));
+        if Self::id_at(&self.path) == self.id {
+            // The next start replaces a file that stays.
+            drop(fs::remove_file(&self.path));
+        }
     }
 }
 
@@ -81,7 +97,7 @@ impl Listener {
                     rules: Arc::new(rules),
                     api: ListenerApi::Vault,
                     has_console: false,
-                    file: Some(SocketFile(unix.path.clone())),
+                    file: Some(SocketFile::new(&unix.path)),
                 })
             }
         }
@@ -112,7 +128,7 @@ impl Listener {
                 format!("{} (addr: \"{address}\", {detail}, tls: \"{tls}\")", self.api.kind())
             }
             Socket::Unix(_) => {
-                let path = self.file.as_ref().map(|file| file.0.display().to_string());
+                let path = self.file.as_ref().map(|file| file.path.display().to_string());
                 format!("unix (addr: \"{}\", tls: \"{tls}\")", path.unwrap_or_default())
             }
         }
@@ -262,6 +278,20 @@ mod tests {
 
     fn unix(path: PathBuf) -> UnixListenerConfig {
         UnixListenerConfig { path, mode: Some(0o600), user: None, group: None }
+    }
+
+    #[test]
+    fn a_server_removes_only_its_own_socket() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("api.sock");
+        let start = || (bind_unix(&unix(path.clone())).unwrap(), SocketFile::new(&path));
+        let first = start();
+        fs::remove_file(&path).unwrap();
+        let second = start();
+        drop(first);
+        assert!(path.exists());
+        drop(second);
+        assert!(!path.exists());
     }
 
     #[test]
