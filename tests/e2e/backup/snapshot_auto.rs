@@ -182,6 +182,11 @@ async fn scheduled_snapshots_go_to_an_s3_store() {
         "aws_s3_disable_tls": true, "aws_s3_force_path_style": true,
         "aws_access_key_id": "AKIDEXAMPLE", "aws_secret_access_key": "a-key-that-nobody-may-see",
     });
+    // An old snapshot of another vault has a name of this schedule.
+    body["file_prefix"] = "vault".into();
+    let foreign = "keystead/daily/vault-1700000000000-s3.snap";
+    let snapshot = include_bytes!("../../fixtures/6e1e4078/vault.snap").as_slice();
+    store.send("PUT", &format!("/backups/{foreign}"), snapshot.into(), &[]).await.unwrap().ok().unwrap();
     configure_schedule(node, "s3", body.clone()).await;
     let shown = node.call("GET", &format!("{CONFIG}/s3"), None).await.unwrap().ok().unwrap();
     assert!(!shown.text().contains("nobody-may-see"), "{}", shown.text());
@@ -193,7 +198,8 @@ async fn scheduled_snapshots_go_to_an_s3_store() {
     wait_for_snapshots(node, 4).await;
     wait::until("older ones to be removed", TIMEOUT, || async {
         let listed = send("GET", "/backups?list-type=2").await?.text();
-        let kept = listed.matches("<Key>keystead/daily/").count();
+        assert!(listed.contains(foreign), "{listed}");
+        let kept = listed.matches("<Key>keystead/daily/").count() - 1;
         if (1..=3).contains(&kept) { Ok(()) } else { Err(format!("{kept} kept")) }
     })
     .await
