@@ -34,7 +34,7 @@ pub const AUTH_METHODS: &[&dyn AuthMethod] = &[
 ];
 
 /// Mounts that exist from the start, exactly once.
-const BUILT_IN: [&str; 4] = ["cubbyhole", "identity", "system", "token"];
+pub const BUILT_IN: [&str; 4] = ["cubbyhole", "identity", "system", "token"];
 
 /// Vault's other secrets engines. An error message names them.
 const MISSING_ENGINES: &str = "ad alicloud aws azure consul database gcp gcpkms keymgmt kmip kubernetes ldap mongodbatlas nomad openldap pki rabbitmq ssh terraform totp transform";
@@ -60,6 +60,16 @@ pub fn engine(mount: &MountEntry) -> Option<&'static dyn Engine> {
 pub fn auth_method(mount: &MountEntry) -> Option<&'static dyn AuthMethod> {
     let mut methods = AUTH_METHODS.iter().copied().filter(|_| mount.is_auth());
     methods.find(|method| method.description().name == mount.engine)
+}
+
+/// Returns the engine or auth method that a client sees with this `type` and this option `version`.
+pub fn engine_shown_as(is_auth: bool, type_name: &str, version: &str) -> Option<&'static dyn Engine> {
+    let with_version = format!("{type_name}-v{}", if version.is_empty() { "1" } else { version });
+    let fits = |engine: &&dyn Engine| [type_name, &with_version].contains(&engine.description().name);
+    match is_auth {
+        true => AUTH_METHODS.iter().map(|method| *method as &dyn Engine).find(fits),
+        false => ENGINES.iter().copied().find(fits),
+    }
 }
 
 /// Returns the routes below a mount.

@@ -43,7 +43,8 @@ pub fn text<A>(routes: &[Route<A>], prefix: &str, path: &str) -> String {
 fn type_name(schema: &Value) -> String {
     match &schema["enum"] {
         Value::Array(values) => values.iter().filter_map(Value::as_str).collect::<Vec<_>>().join(" | "),
-        _ => schema["format"].as_str().or(schema["type"].as_str()).unwrap_or("any").to_owned(),
+        _ if schema["format"] == "duration" => "duration".to_owned(),
+        _ => schema["type"].as_str().unwrap_or("any").to_owned(),
     }
 }
 

@@ -26,7 +26,7 @@ pub use self::{
     http_client::{HttpClient, HttpError},
     login_log::LoginLog,
     named_record::NamedRecord,
-    route::{Access, Also, route},
+    route::{Access, Also, Omitted, route},
     token_params::{TokenFields, TokenParams, check_cidrs},
     view::MountView,
 };

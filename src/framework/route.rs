@@ -55,6 +55,28 @@ pub enum Also {
     NoDeny(&'static str),
 }
 
+/// What a write to an existing record does with the fields that the client has omitted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Omitted {
+    /// They keep their values.
+    Kept,
+    /// They keep their values, except these, which are reset or required.
+    KeptExcept(&'static [&'static str]),
+    /// They get their defaults, because the write replaces the whole record.
+    Reset,
+}
+
+impl Omitted {
+    /// Whether a write keeps the field `name` if the client omits it.
+    pub fn keeps(self, name: &str) -> bool {
+        match self {
+            Self::Kept => true,
+            Self::KeptExcept(names) => !names.contains(&name),
+            Self::Reset => false,
+        }
+    }
+}
+
 /// A function that handles requests, with the fields that it takes.
 #[derive(Clone, Copy)]
 pub struct Handler<A> {
@@ -96,6 +118,8 @@ pub struct Route<A> {
     pub works_without_quorum: bool,
     /// The rights that it needs on other paths.
     pub further_rights: &'static [Also],
+    /// What a write does with the fields that it lacks.
+    pub omitted: Omitted,
 }
 
 /// Declares an endpoint.
@@ -116,6 +140,7 @@ pub fn route<A>(
         ignores_field_case: false,
         works_without_quorum: false,
         further_rights: &[],
+        omitted: Omitted::Kept,
     }
 }
 
@@ -124,6 +149,13 @@ impl<A> Route<A> {
     #[must_use]
     pub fn also(mut self, further_rights: &'static [Also]) -> Self {
         self.further_rights = further_rights;
+        self
+    }
+
+    /// Declares that a write does not keep all omitted fields. The console then sends them again.
+    #[must_use]
+    pub fn omitted(mut self, omitted: Omitted) -> Self {
+        self.omitted = omitted;
         self
     }
 

@@ -31,7 +31,7 @@ use self::{
 use crate::{
     framework::{
         Access, AuthMethod, Description, Engine, EngineRequest, Login, LoginLog, MountView, NamedRecord,
-        login_response, reads, route, writes,
+        Omitted, login_response, reads, route, writes,
     },
     logical::{
         ApiError, HandlerResult,
@@ -67,10 +67,14 @@ fn describe(name: &'static str) -> Description {
             route("oidc/callback", &[Update], Access::Public, reads(oidc::form_post)),
             route("oidc/poll", &[Update], Access::Login, writes(oidc::poll)),
             route("config", &[Read], Access::Token, reads(config::read)),
-            route("config", &[Update], Access::Token, writes(config::write)).prepare(config::check),
+            route("config", &[Update], Access::Token, writes(config::write))
+                .prepare(config::check)
+                .omitted(Omitted::Reset),
             route("role", &[List], Access::Token, reads(Role::list)),
             route("role/{name}", &[Read], Access::Token, reads(Role::read)),
-            route("role/{name}", &[Update], Access::Token, writes(role::write)).exists(Role::exists),
+            route("role/{name}", &[Update], Access::Token, writes(role::write))
+                .exists(Role::exists)
+                .omitted(Omitted::KeptExcept(&["role_type", "bound_claims_type"])),
             route("role/{name}", &[Delete], Access::Token, writes(Role::delete)),
         ],
     }

@@ -27,7 +27,7 @@ use super::jwt;
 use crate::{
     framework::{
         Access, AuthMethod, Description, Engine, EngineRequest, Login, LoginLog, MountView, NamedRecord,
-        login_response, reads, route, writes,
+        Omitted, login_response, reads, route, writes,
     },
     logical::{
         ApiError, HandlerResult,
@@ -58,7 +58,7 @@ static DESCRIPTION: LazyLock<Description> = LazyLock::new(|| Description {
     routes: vec![
         route("login", &[Update], Access::Login, writes(login)).prepare(ask_api_server),
         route("config", &[Read], Access::Token, reads(config::read)),
-        route("config", &[Update], Access::Token, writes(config::write)),
+        route("config", &[Update], Access::Token, writes(config::write)).omitted(Omitted::Reset),
         route("role", &[List], Access::Token, reads(Role::list)),
         route("role/{name}", &[Read], Access::Token, reads(Role::read)),
         route("role/{name}", &[Update], Access::Token, writes(role::write)).exists(Role::exists),

@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     framework::{
-        Access, EngineRequest, EngineRoute, MountView, OwnName, list_response, reads, route, writes,
+        Access, EngineRequest, EngineRoute, MountView, Omitted, OwnName, list_response, reads, route, writes,
     },
     logical::{
         ApiError, HandlerResult,
@@ -31,7 +31,7 @@ pub fn routes() -> Vec<EngineRoute> {
         route("groups/*", &[Update], Access::Token, writes(write_group)),
         route("groups/*", &[Delete], Access::Token, writes(delete)),
         route("users/*", &[Read], Access::Token, reads(read_user)),
-        route("users/*", &[Update], Access::Token, writes(write_user)),
+        route("users/*", &[Update], Access::Token, writes(write_user)).omitted(Omitted::Reset),
         route("users/*", &[Delete], Access::Token, writes(delete)),
     ];
     let lists = ["groups", "users"].map(|path| route(path, &[List], Access::Token, reads(list)));

@@ -11,7 +11,9 @@ use serde_json::{Map, Value};
 
 use super::{keys, store};
 use crate::{
-    framework::{Access, Also, EngineRequest, EngineRoute, MountView, list_response, reads, route, writes},
+    framework::{
+        Access, Also, EngineRequest, EngineRoute, MountView, Omitted, list_response, reads, route, writes,
+    },
     logical::{
         ApiError, HandlerResult,
         Operation::{Delete, List, Read, Update},
@@ -39,7 +41,7 @@ pub fn routes() -> Vec<EngineRoute> {
             .also(&[Also::Needs(Capability::Update, "keys/{name}/import")]),
         route("kes/policies", &[List], Access::Token, list(POLICIES)),
         route("kes/policies/{name}", &[Read], Access::Token, reads(read_policy)),
-        route("kes/policies/{name}", &[Update], Access::Sudo, writes(write_policy)),
+        route("kes/policies/{name}", &[Update], Access::Sudo, writes(write_policy)).omitted(Omitted::Reset),
         route("kes/policies/{name}", &[Delete], Access::Sudo, writes(delete_policy)),
         route("kes/identities", &[List], Access::Token, list(IDENTITIES)),
         route("kes/identities/{identity}", &[Read], Access::Token, reads(read_identity)),

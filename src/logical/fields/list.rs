@@ -3,7 +3,7 @@
 use schemars::{Schema, generate::SchemaSettings, transform::RecursiveTransform};
 use serde_json::{Map, Value, json};
 
-use super::RequestFields;
+use super::{RequestFields, weak};
 
 /// Maximum number of names in a warning.
 const MAX_SHOWN: usize = 20;
@@ -16,6 +16,8 @@ pub struct FieldList {
     /// The JSON schema of each field, by its name.
     schemas: Map<String, Value>,
     required: Vec<Value>,
+    /// The names in the order of their declaration. The last ones can be missing.
+    declared: Vec<&'static str>,
     /// Whether the endpoint accepts all names.
     pub accepts_any: bool,
 }
@@ -26,7 +28,7 @@ impl FieldList {
         let mut settings = SchemaSettings::draft2020_12();
         settings.inline_subschemas = true;
         let generator = settings.with_transform(RecursiveTransform(simplify)).into_generator();
-        let mut list = Self::default();
+        let mut list = Self { declared: weak::declared_names::<F>(), ..Self::default() };
         list.add(generator.into_root_schema_for::<F>().as_value());
         list
     }
@@ -46,6 +48,14 @@ impl FieldList {
     /// Returns the name and the JSON schema of each field, sorted by name.
     pub fn schemas(&self) -> impl Iterator<Item = (&String, &Value)> {
         self.schemas.iter()
+    }
+
+    /// Like [`FieldList::schemas`], in the order of their declaration.
+    pub fn in_order(&self) -> Vec<(&String, &Value)> {
+        let mut fields: Vec<_> = self.schemas().collect();
+        let position = |name: &str| self.declared.iter().position(|declared| *declared == name);
+        fields.sort_by_key(|(name, _)| position(name).unwrap_or(usize::MAX));
+        fields
     }
 
     /// Returns the JSON schema of a request body, for an OpenAPI document.
@@ -87,7 +97,7 @@ fn simplify(schema: &mut Schema) {
     let Some(schema) = schema.as_object_mut() else { return };
     schema.retain(|key, value| match key.as_str() {
         "default" => false,
-        "format" => *value == "duration",
+        "format" => *value == "duration" || *value == "password",
         "description" => *value != "",
         _ => true,
     });

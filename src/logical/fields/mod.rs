@@ -6,6 +6,7 @@
 //! - The doc comment of a field is its help text. Write it for clients.
 //! - Types are converted as in Vault: `"5"` is a number, and `"a, b"` is a list. `null` is the
 //!   empty value of a type. Errors name the field and the expected type, never the value.
+//! - A secret has the type [`SecretString`]. The forms of the console then never show its value.
 //! - A field is required unless it is an `Option`, or the struct has `#[serde(default)]`.
 //! - A tuple of structs has the fields of all of them. Use it instead of `#[serde(flatten)]`.
 //! - A field with two names is two fields. Policies have to know such names: see `policy::param`.
@@ -20,7 +21,7 @@ mod tests;
 use std::{borrow::Cow, collections::BTreeMap};
 
 use bincode::{Decode, Encode};
-use schemars::{JsonSchema, Schema, SchemaGenerator};
+use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Deserializer, Serialize, de::DeserializeOwned};
 use serde_json::{Map, Value};
 
@@ -41,7 +42,7 @@ impl<T: DeserializeOwned + JsonSchema + 'static> RequestFields for T {}
 /// # Errors
 /// [`ApiError::Invalid`] if a field is missing, or cannot be converted to its type.
 pub fn parse<F: DeserializeOwned>(data: &Map<String, Value>) -> Result<F, ApiError> {
-    Ok(F::deserialize(weak::Object(data))?)
+    Ok(F::deserialize(weak::Object::new(data))?)
 }
 
 /// Parses the value of the field `name`.
@@ -174,7 +175,7 @@ impl JsonSchema for SecretString {
         "SecretString".into()
     }
 
-    fn json_schema(generator: &mut SchemaGenerator) -> Schema {
-        String::json_schema(generator)
+    fn json_schema(_: &mut SchemaGenerator) -> Schema {
+        json_schema!({ "type": "string", "format": "password" })
     }
 }

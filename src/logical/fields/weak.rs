@@ -1,5 +1,7 @@
 //! A serde deserializer with the weak type conversions of Vault.
 
+use std::cell::RefCell;
+
 use std::{borrow::Cow, fmt::Display};
 
 use serde::{
@@ -83,7 +85,27 @@ impl From<Error> for ApiError {
 
 /// Deserializes the fields of a request, or those of a nested object.
 #[derive(Clone, Copy)]
-pub(super) struct Object<'a>(pub &'a Map<String, Value>);
+pub(super) struct Object<'a> {
+    data: &'a Map<String, Value>,
+    /// Gets the names of the fields in the order of their declaration.
+    declared: Option<&'a RefCell<Vec<&'static str>>>,
+}
+
+impl<'a> Object<'a> {
+    pub(super) fn new(data: &'a Map<String, Value>) -> Self {
+        Self { data, declared: None }
+    }
+}
+
+/// Returns the names of the fields of `F` in the order of their declaration, which a schema lacks.
+///
+/// In a tuple, it ends with the first struct that has a required field.
+pub(super) fn declared_names<F: de::DeserializeOwned>() -> Vec<&'static str> {
+    let names = RefCell::default();
+    // The only possible error is that a required field is missing.
+    drop(F::deserialize(Object { data: &Map::new(), declared: Some(&names) }));
+    names.into_inner()
+}
 
 impl<'de> de::Deserializer<'de> for Object<'_> {
     type Error = Error;
@@ -94,7 +116,10 @@ impl<'de> de::Deserializer<'de> for Object<'_> {
         names: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, Error> {
-        let sent = names.iter().filter_map(|name| Some((*name, self.0.get(*name)?)));
+        if let Some(declared) = self.declared {
+            declared.borrow_mut().extend(names);
+        }
+        let sent = names.iter().filter_map(|name| Some((*name, self.data.get(*name)?)));
         visitor.visit_map(Members { sent, current: None })
     }
 
@@ -248,7 +273,7 @@ impl<'de> de::Deserializer<'de> for Field<'_> {
         names: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, Error> {
-        Object(&*self.object()?).deserialize_struct(name, names, visitor)
+        Object::new(&*self.object()?).deserialize_struct(name, names, visitor)
     }
 
     /// The types of the parent module are recognized by their names.

@@ -64,6 +64,7 @@ pub(in crate::core) fn routes() -> Vec<Route> {
 #[derive(Deserialize, JsonSchema)]
 struct ScheduleFields {
     /// Where the snapshots are stored: local or aws-s3.
+    #[schemars(extend("enum" = ["local", "aws-s3"]))]
     storage_type: Option<String>,
     /// Time from the start of a snapshot to the start of the next.
     interval: Option<Seconds>,
@@ -71,7 +72,7 @@ struct ScheduleFields {
     retain: Option<i64>,
     /// Age at which a snapshot is deleted, except the newest one. 0 is never.
     retain_age: Option<Seconds>,
-    /// The directory, or the prefix of the object names.
+    /// A directory inside snapshot_directory of each node, or the prefix of the object names in S3.
     path_prefix: Option<String>,
     /// The prefix of the file names.
     file_prefix: Option<String>,
