@@ -178,6 +178,19 @@ async fn deny_applies_to_a_name_in_the_body() {
 }
 
 #[tokio::test]
+async fn import_needs_the_right_for_the_endpoint_of_vault() {
+    let node = vault().await;
+    for kind in ["entity", "group", "entity-alias", "group-alias", "mfa-method"] {
+        let path = format!("identity/import/{kind}");
+        let usual = format!("identity/{}*", kind.replace("mfa-", "mfa/"));
+        let client = with_rules(&node, &[("identity/*", &ALL), (&usual, &["deny"])]).await;
+        assert!(is_denied(&client, Update, &path, json!({})).await, "{path}");
+        let client = with_rules(&node, &[(&path, &ALL)]).await;
+        assert!(!is_denied(&client, Update, &path, json!({})).await, "{path}");
+    }
+}
+
+#[tokio::test]
 async fn deny_for_a_mount_holds_while_it_is_disabled() {
     let node = vault().await;
     node.call(Delete, "sys/mounts/transit", "{}").await.unwrap();

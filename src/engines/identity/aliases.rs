@@ -20,6 +20,7 @@ use crate::{
         fields::{NoFields, Pairs},
         time::rfc3339,
     },
+    policy::Capability,
     state::MountTable,
     token::LoginAlias,
 };
@@ -39,7 +40,12 @@ pub(super) fn routes() -> Vec<EngineRoute> {
         route("entity-alias/id/{id}", &[Read], Access::Token, reads(read)),
         route("entity-alias/id/{id}", &[Update], Access::Token, writer(By::Id)).also(IN_BODY),
         route("entity-alias/id/{id}", &[Delete], Access::Token, writes(delete)),
-        route("import/entity-alias", &[Update], Access::Sudo, writes(import)).also(IN_BODY),
+        route("import/entity-alias", &[Update], Access::Sudo, writes(import)).also(&[
+            Also::NeedsIfWildcard(Capability::Update, "entity-alias"),
+            Also::NoDeny("entity-alias/id/<id>"),
+            Also::NoDeny("entity/id/<canonical_id>"),
+            Also::NoDeny("entity/id/<entity_id>"),
+        ]),
     ]
 }
 

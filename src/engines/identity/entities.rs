@@ -18,6 +18,7 @@ use crate::{
         fields::NoFields,
         time::rfc3339,
     },
+    policy::Capability,
 };
 
 /// Maximum number of records that `batch-delete` deletes. An entity with one alias has at least four.
@@ -34,7 +35,11 @@ pub(super) fn routes() -> Vec<EngineRoute> {
             .also(&[Also::NoDeny("entity/id/<entity_ids>")]),
         route("lookup/entity", &[Update], Access::Token, reads(lookup)).also(super::ENTITY_IN_BODY),
         // A chosen id gives the entity all that policies and other systems grant to this id.
-        route("import/entity", &[Update], Access::Sudo, writes(import)).also(super::ENTITY_IN_BODY),
+        route("import/entity", &[Update], Access::Sudo, writes(import)).also(&[
+            Also::NeedsIfWildcard(Capability::Update, "entity"),
+            Also::NoDeny("entity/id/<id>"),
+            Also::NoDeny("entity/name/<name>"),
+        ]),
     ];
     routes.extend(object_routes("entity/id/{id}", "entity/name/*", read, write, delete));
     routes

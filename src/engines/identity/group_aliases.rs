@@ -8,7 +8,7 @@ use super::{
     By, IdField, ImportFields, alias_json, alias_response, alias_summary, check_alias, list_ids, respond,
 };
 use crate::{
-    framework::{Access, Also, EngineRequest, EngineRoute, MountView, reads, route, writes},
+    framework::{Access, Also, EngineRequest, EngineRoute, MountView, Omitted, reads, route, writes},
     identity::{Group, GroupAlias, Kind, Store},
     logical::{
         ApiError, HandlerResult,
@@ -18,6 +18,7 @@ use crate::{
         time::rfc3339,
         uuid,
     },
+    policy::Capability,
     state::MountTable,
 };
 
@@ -30,9 +31,15 @@ pub(super) fn routes() -> Vec<EngineRoute> {
         route("group-alias", &[Update], Access::Token, writer(By::Fields)).also(IN_BODY),
         route("group-alias/id", &[List], Access::Token, reads(list)),
         route("group-alias/id/{id}", &[Read], Access::Token, reads(read)),
-        route("group-alias/id/{id}", &[Update], Access::Token, writer(By::Id)).also(IN_BODY),
+        route("group-alias/id/{id}", &[Update], Access::Token, writer(By::Id))
+            .also(IN_BODY)
+            .omitted(Omitted::KeptExcept(&["name", "mount_accessor"])),
         route("group-alias/id/{id}", &[Delete], Access::Token, writes(delete)),
-        route("import/group-alias", &[Update], Access::Sudo, writes(import)).also(IN_BODY),
+        route("import/group-alias", &[Update], Access::Sudo, writes(import)).also(&[
+            Also::NeedsIfWildcard(Capability::Update, "group-alias"),
+            Also::NoDeny("group-alias/id/<id>"),
+            Also::NoDeny("group/id/<canonical_id>"),
+        ]),
     ]
 }
 

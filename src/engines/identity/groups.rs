@@ -9,7 +9,7 @@ use super::{
     object_routes, or_null, respond,
 };
 use crate::{
-    framework::{Access, EngineRequest, EngineRoute, MountView, reads, route, writes},
+    framework::{Access, Also, EngineRequest, EngineRoute, MountView, reads, route, writes},
     identity::{Group, Kind},
     logical::{
         ApiError, HandlerResult,
@@ -18,6 +18,7 @@ use crate::{
         fields::NoFields,
         time::rfc3339,
     },
+    policy::Capability,
 };
 
 pub(super) fn routes() -> Vec<EngineRoute> {
@@ -28,7 +29,11 @@ pub(super) fn routes() -> Vec<EngineRoute> {
         route("group/id", &[List], Access::Token, reads(list)),
         route("group/name", &[List], Access::Token, names),
         route("lookup/group", &[Update], Access::Token, reads(lookup)).also(super::GROUP_IN_BODY),
-        route("import/group", &[Update], Access::Sudo, writes(import)).also(super::GROUP_IN_BODY),
+        route("import/group", &[Update], Access::Sudo, writes(import)).also(&[
+            Also::NeedsIfWildcard(Capability::Update, "group"),
+            Also::NoDeny("group/id/<id>"),
+            Also::NoDeny("group/name/<name>"),
+        ]),
     ];
     routes.extend(object_routes("group/id/{id}", "group/name/*", read, write, delete));
     routes
@@ -43,6 +48,8 @@ struct GroupFields {
     member_entity_ids: Option<Vec<String>>,
     /// Ids of all groups in an internal group. Their members have its policies, too.
     member_group_ids: Option<Vec<String>>,
+    /// If set, the write succeeds only if the group still has this modify_index.
+    cas: Option<u64>,
 }
 
 fn write(
@@ -66,6 +73,9 @@ fn write(
             (None, By::Import) => group.id = id,
             (None, _) => return Err(ApiError::invalid("invalid group ID")),
         }
+    }
+    if fields.cas.is_some_and(|index| index != group.modify_index) {
+        return Err(ApiError::invalid("the group has changed meanwhile, so nothing was saved: try again"));
     }
     if external.is_some_and(|external| external != group.external) {
         return Err(ApiError::invalid("group type cannot be changed"));

@@ -8,7 +8,7 @@ use serde_json::{Map, Value, json};
 
 use super::respond;
 use crate::{
-    framework::{Access, Also, EngineRequest, EngineRoute, MountView, mfa, reads, route, writes},
+    framework::{Access, Also, EngineRequest, EngineRoute, MountView, Omitted, mfa, reads, route, writes},
     identity::{Enforcement, EnforcementFields, MfaConfig, MfaMethod, TotpSecret, TotpSettings},
     logical::{
         ApiError, HandlerResult,
@@ -18,6 +18,7 @@ use crate::{
         json::into_object,
         uuid,
     },
+    policy::Capability,
     secret::SecretString,
 };
 
@@ -37,13 +38,16 @@ pub(super) fn routes() -> Vec<EngineRoute> {
         route("mfa/method/totp", &[Update], token, writes(write_method))
             .also(&[Also::NoDeny("mfa/method/totp/<method_id>")]),
         route("mfa/method/totp/{method_id}", &[Read], token, reads(read_method)),
-        route("mfa/method/totp/{method_id}", &[Update], token, writes(update_method)),
+        route("mfa/method/totp/{method_id}", &[Update], token, writes(update_method)).omitted(Omitted::Reset),
         route("mfa/method/totp/{method_id}", &[Delete], token, writes(delete_method)),
-        route("import/mfa-method", &[Update], Access::Sudo, writes(import_method))
-            .also(&[Also::NoDeny("mfa/method/totp/<method_id>")]),
+        route("import/mfa-method", &[Update], Access::Sudo, writes(import_method)).also(&[
+            Also::NeedsIfWildcard(Capability::Update, "mfa/method/totp"),
+            Also::NoDeny("mfa/method/totp/<method_id>"),
+        ]),
         route("mfa/login-enforcement", &[List], token, reads(list_enforcements)),
         route("mfa/login-enforcement/{name}", &[Read], token, reads(read_enforcement)),
-        route("mfa/login-enforcement/{name}", &[Update], token, writes(write_enforcement)),
+        route("mfa/login-enforcement/{name}", &[Update], token, writes(write_enforcement))
+            .omitted(Omitted::KeptExcept(&["mfa_method_ids"])),
         route("mfa/login-enforcement/{name}", &[Delete], token, writes(delete_enforcement)),
     ];
     for path in ["mfa/method/duo", "mfa/method/okta", "mfa/method/pingid"] {
