@@ -142,6 +142,14 @@ export async function enter(field, text) {
   await Promise.all([field.page().waitForEvent("load"), field.press("Enter")]);
 }
 
+/** Fills in the fields with these labels. */
+export async function fill(page, texts) {
+  for (const [label, text] of Object.entries(texts)) await page.getByLabel(label, { exact: true }).fill(text);
+}
+
+/** Returns a masked value of the page that shows the answer to an action. */
+export const answer = (page, name) => page.locator(`[aria-label="Show ${name}"] + pre`).textContent();
+
 /** Follows a link without a click, because a live update can replace the link. */
 export async function followLive(page, name) {
   await page.goto(new URL(await link(page, name).getAttribute("href"), page.url()).href);

@@ -166,6 +166,23 @@ test("hostile texts are shown as text", async ({ ana, vault }) => {
     await expectText("Member entities");
   });
 
+  await test.step("settings and tokens", async () => {
+    for (const path of ["engines", "path/hostile/"]) {
+      await ana.goto(`/ui/settings/${path}`);
+      await expectText(text);
+    }
+    await follow(ana, "Tune the mount");
+    await expect(ana.getByLabel("description")).toHaveValue(text);
+    await ana.goto(`/ui/settings/path/identity/entity/name/${escaped}`);
+    await expect(ana.getByLabel("metadata")).toHaveValue(`note=${text}`);
+    await expectText(name);
+    const { accessor } = await vault.write("auth/token/create", { policies: [name], meta: { note: text } });
+    await ana.goto(`/ui/access/tokens?accessor=${accessor}`);
+    await expectText(text);
+    await ana.goto(`/ui/access/leases/${escaped}/?filter=${escaped}`);
+    await expectText(name);
+  });
+
   await test.step("addresses and the login form", async () => {
     const paths = ["secrets/", "keys/hostile-keys/", "cluster?stop=", "unseal?node=", "access?after=", "login?next=/ui/"];
     for (const path of [...paths, "login?done=", "vault/auth/oidc/oidc/callback?error=", "access/groups?id="]) {

@@ -54,6 +54,7 @@ export class Cluster {
         storage "raft" {
           path    = "${this.directory}/${name}"
           node_id = "${name}"
+          snapshot_directory = "${this.directory}/snapshots"
           # A busy machine must not cause an election.
           performance_multiplier = 5
           ${join}

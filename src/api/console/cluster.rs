@@ -23,7 +23,9 @@ use crate::{
 
 /// The endpoint that a user needs for this page.
 pub(super) const NODES_PATH: &str = "sys/ha/nodes";
-const SNAPSHOT_PATH: &str = "sys/storage/raft/snapshot";
+/// The endpoint that saves and restores snapshots.
+pub(super) const SNAPSHOT_PATH: &str = "sys/storage/raft/snapshot";
+const SEAL_PATH: &str = "sys/seal";
 const STEP_DOWN_PATH: &str = "sys/step-down";
 const SAFE_TO_STOP_PATH: &str = "sys/ha/safe-to-stop";
 /// Maximum time that the page waits for the nodes: an election, and a member that does not answer.
@@ -76,6 +78,11 @@ struct Details {
 impl ClusterPage<'_> {
     fn leader(&self) -> Option<&ClusterNode> {
         leader_of(&self.cluster)
+    }
+
+    fn is_root(&self) -> bool {
+        let capabilities = self.details.as_ref().and_then(|details| details.capabilities.as_ref());
+        capabilities.is_some_and(|capabilities| capabilities.is_granted("root", SEAL_PATH))
     }
 
     fn others(&self) -> impl Iterator<Item = &ClusterNode> {
@@ -225,7 +232,7 @@ async fn show_with(request: &PageRequest, mut error: Option<ApiError>) -> PageRe
                 Err(failure) => error = Some(failure),
             }
         }
-        let paths = [SNAPSHOT_PATH, STEP_DOWN_PATH];
+        let paths = [SNAPSHOT_PATH, STEP_DOWN_PATH, SEAL_PATH];
         details = Some(Details {
             seals: request.read("sys/seal-backend-status").await?.parse()?,
             metrics: read("sys/metrics").await,
@@ -251,6 +258,19 @@ pub(super) async fn step_down(request: Arc<PageRequest>) -> PageResult {
     };
     match stepped_down.await {
         Ok(_) => redirect("/ui/cluster?done=stepped-down"),
+        Err(error) => show_with(&request, Some(error)).await,
+    }
+}
+
+/// Seals this node. The user names it, so that a load balancer cannot pass the form to another one.
+pub(super) async fn seal(request: Arc<PageRequest>) -> PageResult {
+    let sealed = async {
+        request.token()?;
+        request.check_confirmation(&request.core.node_id())?;
+        request.write(SEAL_PATH, json!({})).await
+    };
+    match sealed.await {
+        Ok(_) => redirect("/ui/unseal"),
         Err(error) => show_with(&request, Some(error)).await,
     }
 }

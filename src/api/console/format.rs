@@ -124,6 +124,12 @@ pub(super) fn secret_json(value: &Value) -> SecretString {
     secret_text(&format_args!("{value:#}"), 4 * compact.len() + 1_024).map_or(compact, SecretString::new)
 }
 
+/// Returns a string as it is, if a browser can show it, and any other value as JSON.
+pub(super) fn as_text(value: &Value) -> SecretString {
+    let text = value.as_str().filter(|text| is_plain(text));
+    text.map_or_else(|| secret_json(value), |text| SecretString::new(text.to_owned()))
+}
+
 /// Whether a browser leaves a text unchanged. It changes carriage returns and NUL characters.
 pub(super) fn is_plain(text: &str) -> bool {
     !text.contains(['\r', '\0'])
@@ -178,6 +184,13 @@ pub(super) fn encode_path(path: &str) -> String {
 pub(super) struct Link {
     pub text: String,
     pub url: String,
+}
+
+impl Link {
+    /// Creates a link.
+    pub fn new(text: &str, url: &str) -> Self {
+        Self { text: text.to_owned(), url: url.to_owned() }
+    }
 }
 
 #[cfg(test)]

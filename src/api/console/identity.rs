@@ -1,15 +1,17 @@
-//! The pages about entities and groups. They only read.
+//! The pages about entities and groups, with their members and aliases. Generated forms edit the rest.
 
 use std::sync::Arc;
 
 use askama::Template;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::{
+    form::finish,
     format::{JsonFields as _, Link, encode_parameter},
     page::PageResult,
     page_request::{Listing, PageRequest, unless_denied},
     policies,
+    settings::records,
 };
 use crate::logical::ApiError;
 
@@ -48,9 +50,13 @@ struct ListPage<'a> {
 #[derive(Template)]
 #[template(path = "identity.html")]
 struct DetailsPage<'a> {
+    request: &'a PageRequest,
     kind: Kind,
     record: &'a Value,
     relations: Vec<Relation>,
+    may_write: bool,
+    /// The accessors and paths of the auth methods at which the user can add an alias.
+    methods: Vec<(&'a str, &'a str)>,
 }
 
 struct Relation {
@@ -61,11 +67,25 @@ struct Relation {
 }
 
 impl DetailsPage<'_> {
+    /// Returns the address of the form for the record, or with `suffix` for an alias.
+    fn form_url(&self, suffix: &str, record: &Value) -> String {
+        records::url(&format!("identity/{}{suffix}/id/{}", self.kind.singular, record.text("id")))
+    }
+
     /// Returns the aliases of an entity, or the alias of an external group.
     fn aliases(&self) -> Vec<&Value> {
         let of_group = Some(&self.record["alias"]).filter(|alias| !alias.text("name").is_empty());
         self.record.items("aliases").iter().chain(of_group).collect()
     }
+}
+
+/// Returns the page for an API path such as `identity/group/name/admins`, if it is one of this file.
+pub(super) fn url_of(path: &str) -> Option<String> {
+    let mut segments = path.strip_prefix("identity/")?.splitn(3, '/');
+    let (singular, by) = (segments.next()?, segments.next()?);
+    let kind = [ENTITIES, GROUPS].into_iter().find(|kind| kind.singular == singular)?;
+    let query = segments.next().map(|name| format!("?{by}={}", encode_parameter(name)));
+    Some(format!("{}{}", kind.page, query.unwrap_or_default()))
 }
 
 /// Lists the entities, or shows the one in the parameter `name` or `id`.
@@ -85,6 +105,17 @@ async fn show(request: &PageRequest, kind: Kind) -> PageResult {
         return request.show(kind.title, &ListPage { request, kind, listing });
     };
     let record = request.read(&format!("{folder}/{by}/{}", request.query(by))).await?;
+    let (path, mut error) = (format!("{folder}/id/{}", record.text("id")), None);
+    if request.is_post() {
+        let changed = match request.field("action") {
+            "add-alias" => add_alias(request, kind, &record).await,
+            action => change_members(request, &path, &record, action == "add-member").await,
+        };
+        match changed {
+            Ok(()) => return finish(request, &Value::Null, &url_of(&path).unwrap_or_default(), "saved"),
+            Err(failure) => error = Some(failure),
+        }
+    }
     let mut relations = Vec::new();
     for (field, title, kind) in RELATIONS {
         let (ids, mut links) = (record.texts(field), Vec::new());
@@ -100,5 +131,48 @@ async fn show(request: &PageRequest, kind: Kind) -> PageResult {
             relations.push(Relation { title, others: ids.len() - links.len(), links });
         }
     }
-    request.show(record.text("name"), &DetailsPage { kind, record: &record, relations })
+    let may_write = request.capabilities(&[&path]).await?.is_granted_or_unknown("update", &path);
+    let mut mounts = None;
+    if may_write && record.text("type") != "internal" {
+        mounts = unless_denied(request.read("sys/auth").await)?;
+    }
+    let methods = mounts.iter().filter_map(|mounts| mounts.as_object()).flatten();
+    let methods = methods.filter(|(_, mount)| mount.text("type") != "token");
+    let methods = methods.map(|(path, mount)| (mount.text("accessor"), path.as_str())).collect();
+    let page = DetailsPage { request, kind, record: &record, relations, may_write, methods };
+    request.show_with(error, record.text("name"), &page)
+}
+
+/// Adds the entity that the form names to the group at `path`, or removes it.
+async fn change_members(
+    request: &PageRequest,
+    path: &str,
+    group: &Value,
+    adds: bool,
+) -> Result<(), ApiError> {
+    let entity =
+        request.read_if_exists(&format!("identity/entity/name/{}", request.field("member").trim())).await?;
+    let entity =
+        entity.ok_or_else(|| ApiError::invalid("No entity has this name. \"Entities\" lists the names."))?;
+    let mut members = group.texts("member_entity_ids");
+    if !adds && !members.contains(&entity.text("id")) {
+        return Err(ApiError::invalid("This entity is no direct member of the group."));
+    }
+    members.retain(|id| *id != entity.text("id"));
+    members.extend(adds.then(|| entity.text("id")));
+    request.write(path, json!({ "member_entity_ids": members, "cas": group["modify_index"] })).await.map(drop)
+}
+
+async fn add_alias(request: &PageRequest, kind: Kind, record: &Value) -> Result<(), ApiError> {
+    let (name, accessor) = (request.field("alias").trim(), request.field("mount_accessor"));
+    // The API would take the alias from its present owner.
+    let wanted = json!({ "alias_name": name, "alias_mount_accessor": accessor });
+    let owner = request.write(&format!("identity/lookup/{}", kind.singular), wanted).await?;
+    if !owner.text("name").is_empty() {
+        let text =
+            format!("The {} `{}` has this alias. Delete it there first.", kind.singular, owner.text("name"));
+        return Err(ApiError::invalid(text));
+    }
+    let fields = json!({ "name": name, "mount_accessor": accessor, "canonical_id": record.text("id") });
+    request.write(&format!("identity/{}-alias", kind.singular), fields).await.map(drop)
 }

@@ -46,7 +46,7 @@ const CHANGES: [(&str, &str, &[KeyState]); 5] = [
     ("cancel-deletion", "update", &[PendingDeletion]),
 ];
 
-fn url(mount: &str, name: &str) -> String {
+pub(super) fn url(mount: &str, name: &str) -> String {
     format!("{PREFIX}{}{}", encode_path(mount), format::encode_parameter(name))
 }
 

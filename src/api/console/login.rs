@@ -13,6 +13,7 @@ use super::{
     page::{PageResult, redirect},
     page_request::{PageRequest, SecretJson},
     session::{self, OIDC_LOGIN, SESSION, Session},
+    settings::setup,
 };
 use crate::logical::{
     ApiError,
@@ -68,12 +69,17 @@ struct MfaMethod<'a> {
 pub(super) async fn start(request: Arc<PageRequest>) -> PageResult {
     request.token()?;
     // Without a leader, only the cluster's page works.
-    let shows_cluster = is_leaderless(&request).await?
-        || match request.capabilities(&[NODES_PATH]).await {
-            Err(ApiError::NoLeaderBecause(_)) => true,
-            capabilities => capabilities?.is_granted("read", NODES_PATH),
-        };
-    redirect(if shows_cluster { "/ui/cluster" } else { "/ui/secrets" })
+    if is_leaderless(&request).await? {
+        return redirect("/ui/cluster");
+    }
+    let capabilities = match request.capabilities(&[NODES_PATH]).await {
+        Err(ApiError::NoLeaderBecause(_)) => return redirect("/ui/cluster"),
+        capabilities => capabilities?,
+    };
+    if capabilities.is_granted("root", NODES_PATH) && setup::first_engine(&request).await?.is_none() {
+        return redirect(setup::URL);
+    }
+    redirect(if capabilities.is_granted("read", NODES_PATH) { "/ui/cluster" } else { "/ui/secrets" })
 }
 
 /// Returns the page to open after the login. It is always one of the console.
@@ -134,7 +140,9 @@ async fn log_in_with_token(request: &PageRequest, next: &str) -> PageResult {
     let token = request.field("token").trim();
     // Any other request would use up a wrapping token, and its secret would be lost.
     if request.call_public(Update, "sys/wrapping/lookup", json!({ "token": token })).await.is_ok() {
-        return Err(ApiError::invalid("This is a wrapping token. Get its content with keystead unwrap."));
+        return Err(ApiError::invalid(
+            "This is a wrapping token. Get its content with keystead unwrap, or log in and open \"Wrap and unwrap\".",
+        ));
     }
     let about = match request.call_with_token(token, Read, "auth/token/lookup-self").await {
         // A token without the policy `default` is valid, but may not look itself up.

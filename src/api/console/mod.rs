@@ -4,10 +4,14 @@
 //! [`Core`], which authorizes and audits them, and renders the answers with a template.
 //!
 //! Reading order: this file (the routes), `page_request` (what a page can ask), `page` (what it can
-//! answer), `session` and `origin` (cookies and CSRF). Each other file has the pages of one subject,
-//! and their HTML is in `templates/`. `docs/console.md` is the guide for users.
+//! answer), `session` and `origin` (cookies and CSRF), `endpoints` and `form` (pages that are
+//! generated from routes). Each other file has the pages of one subject, and their HTML is in
+//! `templates/`. `docs/console.md` is the guide for users.
 
+mod account;
 mod cluster;
+mod endpoints;
+mod form;
 mod format;
 mod identity;
 mod init;
@@ -21,6 +25,8 @@ mod revision;
 mod secret_editor;
 mod secrets;
 mod session;
+mod settings;
+mod tokens;
 mod unseal;
 
 use std::sync::Arc;
@@ -28,13 +34,18 @@ use std::sync::Arc;
 use axum::{
     Extension, Router,
     response::{IntoResponse as _, Response},
-    routing::{any, get, post},
+    routing::{MethodRouter, any, get, post},
 };
 use http::{HeaderMap, HeaderName, HeaderValue, Method, header, request::Parts};
 use keystead_limits::FairPermit;
 use keystead_raft::BoxFuture;
 
-use self::{page::PageResult, page_request::PageRequest, session::Session};
+use self::{
+    page::PageResult,
+    page_request::PageRequest,
+    session::Session,
+    settings::{mounts, records, setup, snapshots},
+};
 use super::{
     VaultApi,
     listener::{FrontEnd, ListenerRules, VaultRequest},
@@ -104,7 +115,7 @@ fn routes() -> Router<Arc<Core>> {
         .route("/ui/init", get(handler(init::show)).post(handler(init::submit)))
         .route("/ui/unseal", get(handler(unseal::show)).post(handler(unseal::submit)))
         .route("/ui/unseal/nodes", post(handler(unseal::unseal_other_nodes)))
-        .route("/ui/check-key", get(handler(unseal::check_key)).post(handler(unseal::check_key)))
+        .route("/ui/check-key", with_form(unseal::check_key))
         .route("/ui/login", get(handler(login::show)).post(handler(login::submit)))
         .route("/ui/login/mfa", post(handler(login::submit_codes)))
         .route("/ui/logout", post(handler(login::log_out)))
@@ -112,6 +123,7 @@ fn routes() -> Router<Arc<Core>> {
         .route("/ui/vault/{*path}", get(handler(login::oidc_callback)))
         .route("/ui/cluster", get(handler(cluster::show)))
         .route("/ui/cluster/step-down", post(handler(cluster::step_down)))
+        .route("/ui/cluster/seal", post(handler(cluster::seal)))
         .route("/ui/cluster/snapshot", post(handler(cluster::download_snapshot)))
         .route("/ui/secrets", get(handler(secrets::list_mounts)))
         .route("/ui/secrets/{*path}", secrets)
@@ -119,10 +131,30 @@ fn routes() -> Router<Arc<Core>> {
         .route("/ui/keys/{*path}", keys)
         .route("/ui/access", get(handler(policies::list)))
         .route("/ui/access/policy", get(handler(policies::show)).post(handler(policies::submit)))
-        .route("/ui/access/check", get(handler(policies::check)).post(handler(policies::check)))
-        .route("/ui/access/entities", get(handler(identity::entities)))
-        .route("/ui/access/groups", get(handler(identity::groups)))
+        .route("/ui/access/check", with_form(policies::check))
+        .route("/ui/access/entities", with_form(identity::entities))
+        .route("/ui/access/groups", with_form(identity::groups))
+        .route("/ui/access/tokens", with_form(tokens::tokens))
+        .route("/ui/access/leases/", with_form(tokens::leases))
+        .route("/ui/access/leases/{*path}", with_form(tokens::leases))
+        .route("/ui/account", with_form(account::account))
+        .route("/ui/wrapping", with_form(account::wrapping))
+        .route(setup::URL, with_form(setup::handle))
+        .route("/ui/settings/engines", with_form(mounts::engines))
+        .route("/ui/settings/auth", with_form(mounts::auth_methods))
+        .route("/ui/settings/audit", with_form(mounts::audit_devices))
+        .route("/ui/settings/snapshots", get(handler(snapshots::show)))
+        .route(snapshots::RESTORE_URL, with_form(snapshots::restore))
+        .route("/ui/settings/path/{*path}", with_form(records::handle))
         .route("/ui/{*unknown}", any(handler(|_| async { Err(ApiError::NotFound) })))
+}
+
+/// Returns the route of a function that shows a page, and also receives its forms.
+fn with_form<F>(run: fn(Arc<PageRequest>) -> F) -> MethodRouter<Arc<Core>>
+where
+    F: Future<Output = PageResult> + Send + 'static,
+{
+    get(handler(run)).post(handler(run))
 }
 
 /// Converts the function of a page into a handler, which also renders its errors.
@@ -163,6 +195,8 @@ fn translate(core: &Core, head: &Parts, has_tls: bool) -> Result<VaultRequest, A
         "/ui/init" => "sys/init",
         // Quotas exempt this path by default, so that they cannot stop key holders.
         "/ui/unseal" | "/ui/unseal/nodes" => "sys/unseal",
+        // The listener checks the right for this path, and writes the body to a file.
+        snapshots::RESTORE_URL if operation == Operation::Update => cluster::SNAPSHOT_PATH,
         _ => QUOTA_PATH,
     };
     let path =

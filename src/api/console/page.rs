@@ -23,14 +23,25 @@ use crate::{
 pub(super) type PageResult = Result<Response, ApiError>;
 
 /// The sections in the navigation: their paths and names.
-const SECTIONS: [(&str, &str); 4] =
-    [("/ui/cluster", "Cluster"), ("/ui/secrets", "Secrets"), ("/ui/keys", "Keys"), ("/ui/access", "Access")];
+const SECTIONS: [(&str, &str); 5] = [
+    ("/ui/cluster", "Cluster"),
+    ("/ui/secrets", "Secrets"),
+    ("/ui/keys", "Keys"),
+    ("/ui/access", "Access"),
+    ("/ui/settings", "Settings"),
+];
 
 /// The values of the URL's parameter `done`, with their messages. A link cannot add a text of its own.
-const NOTICES: [(&str, &str); 14] = [
+const NOTICES: [(&str, &str); 20] = [
     ("saved", "Saved."),
     ("created", "Created."),
     ("deleted", "Deleted."),
+    ("done", "Done."),
+    ("unchanged", "You have changed nothing."),
+    ("enabled", "Enabled."),
+    ("disabled", "Disabled."),
+    ("revoked", "Revoked."),
+    ("password", "Your password is changed."),
     ("undeleted", "The version is restored."),
     ("destroyed", "The version is destroyed."),
     ("rotate", "The key has a new version."),

@@ -5,6 +5,7 @@ use std::{ops::Deref, sync::Arc};
 use axum::{extract::FromRequestParts, response::Response};
 use http::{Method, StatusCode, header, request::Parts};
 use keystead_client::documents::{self, SealStatus};
+use parking_lot::Mutex;
 use percent_encoding::percent_decode_str;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
@@ -21,7 +22,7 @@ use crate::{
         vault,
     },
     core::{Core, pipeline::RequestContext},
-    logical::{self, ApiError, Operation, Request, RequestPath, json, parse_query},
+    logical::{self, ApiError, Operation, Request, RequestPath, ResponseBody, json, parse_query},
     quota::rate_limit::RateLimitDecision,
     secret::SecretString,
 };
@@ -39,6 +40,8 @@ pub(super) struct PageRequest {
     /// The client's address and the fields of the form.
     http_request: Request,
     query: Map<String, Value>,
+    /// The listener's context of the request. It has the file of an uploaded snapshot.
+    context: Mutex<RequestContext>,
 }
 
 /// JSON that can contain secrets. It is wiped when dropped.
@@ -72,11 +75,26 @@ impl SecretJson {
             .map_err(|_| ApiError::internal("reading an answer", &std::any::type_name::<T>()))
     }
 
-    /// Returns the `data` of an API response, or the whole document if it has none.
-    fn of(response: logical::Response) -> Result<Self, ApiError> {
+    /// Sets a field of an object.
+    pub fn insert(&mut self, name: &str, value: Value) {
+        self.0[name] = value;
+    }
+
+    /// Returns the value, for a request, which then wipes it.
+    pub fn take(mut self) -> Value {
+        self.0.take()
+    }
+
+    /// Returns the whole document of an API response. `null` if it has none.
+    fn envelope(response: logical::Response) -> Result<Self, ApiError> {
         let Some(text) = vault::document(response).map(SecretString::new) else { return Ok(Self::default()) };
         let parsed = json::parse_trusted(text.expose().as_bytes());
-        let mut whole = Self(parsed.map_err(|error| ApiError::internal("parsing an answer", &error))?);
+        parsed.map(Self).map_err(|error| ApiError::internal("parsing an answer", &error))
+    }
+
+    /// Returns the `data` of an API response, or the whole document if it has none.
+    fn of(response: logical::Response) -> Result<Self, ApiError> {
+        let mut whole = Self::envelope(response)?;
         Ok(if whole["data"].is_object() { Self(whole.0["data"].take()) } else { whole })
     }
 }
@@ -91,6 +109,11 @@ pub(super) struct Listing {
 }
 
 impl Listing {
+    /// Returns a list with one name.
+    pub fn of(name: &str) -> Self {
+        Self { names: vec![name.to_owned()], ..Self::default() }
+    }
+
     /// Returns what the API says about a name in `key_info`.
     pub fn details(&self, name: &str) -> Option<&Value> {
         self.answer["key_info"].get(name)
@@ -119,7 +142,7 @@ impl FromRequestParts<Arc<Core>> for PageRequest {
     async fn from_request_parts(head: &mut Parts, core: &Arc<Core>) -> Result<Self, Response> {
         let (vault, front_end) =
             (VaultRequest::from_request_parts(head, core).await, head.extensions.remove());
-        let (Ok(VaultRequest { request, .. }), Some(front_end)) = (vault, front_end) else {
+        let (Ok(VaultRequest { mut request, context }), Some(front_end)) = (vault, front_end) else {
             return Err(page::render_refusal(ApiError::internal(
                 "routing a page",
                 &StatusCode::INTERNAL_SERVER_ERROR,
@@ -127,6 +150,13 @@ impl FromRequestParts<Arc<Core>> for PageRequest {
         };
         let query = parse_query(head.uri.query().unwrap_or_default()).map_err(page::render_refusal)?;
         let session = Session::of(core, head);
+        if context.upload.is_some() {
+            // The body is the file, so the script sends the other fields of the form as headers.
+            for (field, header) in [("csrf_token", "x-csrf-token"), ("confirm", "x-confirm")] {
+                let text = head.headers.get(header).and_then(|value| value.to_str().ok());
+                request.data.insert(field.to_owned(), text.into());
+            }
+        }
         Ok(Self {
             core: Arc::clone(core),
             head: head.clone(),
@@ -134,6 +164,7 @@ impl FromRequestParts<Arc<Core>> for PageRequest {
             front_end,
             http_request: request,
             query,
+            context: Mutex::new(context),
         })
     }
 }
@@ -189,6 +220,15 @@ impl PageRequest {
         }
     }
 
+    /// Returns the field `password`, if the user has typed the same into the field `repeated`.
+    pub fn new_password(&self) -> Result<&str, ApiError> {
+        match self.field("password") {
+            "" => Err(ApiError::invalid("Enter the new password.")),
+            password if password == self.field("repeated") => Ok(password),
+            _ => Err(ApiError::invalid("The two passwords differ. Enter them again.")),
+        }
+    }
+
     /// Adds a cookie to a response. An empty `value` deletes the cookie.
     pub fn set_cookie(&self, mut response: Response, cookie: &Cookie, value: &str) -> page::PageResult {
         // A proxy in front of the listener can end the TLS connection.
@@ -227,6 +267,39 @@ impl PageRequest {
         self.call(Operation::Update, path, fields).await
     }
 
+    /// Like [`PageRequest::read`]. `None` if nothing is at the path.
+    pub async fn read_if_exists(&self, path: &str) -> Result<Option<SecretJson>, ApiError> {
+        match self.read(path).await {
+            Err(ApiError::NotFound | ApiError::NotFoundBecause(_)) => Ok(None),
+            answer => answer.map(|answer| Some(answer).filter(|answer| !answer.is_null())),
+        }
+    }
+
+    /// Like [`PageRequest::write`], but returns the whole response, with its `warnings`.
+    pub async fn write_for_envelope(&self, path: &str, fields: Value) -> Result<SecretJson, ApiError> {
+        SecretJson::envelope(self.call_raw(Operation::Update, path, fields).await?)
+    }
+
+    /// Wraps data for `ttl_s` seconds. Returns the whole response.
+    pub async fn wrap(&self, data: Value, ttl_s: u64) -> Result<SecretJson, ApiError> {
+        let mut request = self.new_request(Operation::Update, "sys/wrapping/wrap", data)?;
+        request.wrap_ttl_s = Some(ttl_s);
+        SecretJson::envelope(self.run_as_user(request, RequestContext::default()).await?)
+    }
+
+    /// Restores the snapshot that the listener has received. `None` if this node is not the leader.
+    pub async fn send_upload(&self) -> Result<Option<SecretJson>, ApiError> {
+        let mut request = self.new_request(Operation::Update, self.http_request.path.as_str(), json!({}))?;
+        // The listener has audited the request under this id.
+        (request.id, request.no_forward) = (self.http_request.id, true);
+        let context = RequestContext { names_deletions: true, ..std::mem::take(&mut *self.context.lock()) };
+        let response = self.run_as_user(request, context).await?;
+        match response.result {
+            Ok(ResponseBody::Redirect { .. }) => Ok(None),
+            _ => SecretJson::envelope(response).map(Some),
+        }
+    }
+
     /// Sends a request with the user's token. A denial becomes a message that names the path.
     pub async fn call(
         &self,
@@ -244,13 +317,20 @@ impl PageRequest {
         path: &str,
         fields: Value,
     ) -> Result<logical::Response, ApiError> {
-        // The request wipes its fields, also if there is no token.
-        let mut request = self.new_request(operation, path, fields)?;
+        self.run_as_user(self.new_request(operation, path, fields)?, RequestContext::default()).await
+    }
+
+    async fn run_as_user(
+        &self,
+        mut request: Request,
+        context: RequestContext,
+    ) -> Result<logical::Response, ApiError> {
         request.token = Some(self.token()?.clone());
-        self.run(request).await.map_err(|error| match error {
+        let (operation, path) =
+            (request.operation.name(), request.path.as_str().trim_end_matches('/').to_owned());
+        self.run(request, context).await.map_err(|error| match error {
             ApiError::PermissionDenied => ApiError::Forbidden(format!(
-                "Permission denied: your token may not {} {path}. Ask an operator for a policy that allows it.",
-                operation.name()
+                "Permission denied: your token may not {operation} {path}. Ask an operator for a policy that allows it."
             )),
             error => error,
         })
@@ -263,7 +343,7 @@ impl PageRequest {
         path: &str,
         fields: Value,
     ) -> Result<SecretJson, ApiError> {
-        SecretJson::of(self.run(self.new_request(operation, path, fields)?).await?)
+        SecretJson::of(self.run(self.new_request(operation, path, fields)?, RequestContext::default()).await?)
     }
 
     /// Sends a request without fields, with a token that the caller names.
@@ -275,7 +355,7 @@ impl PageRequest {
     ) -> Result<SecretJson, ApiError> {
         let mut request = self.new_request(operation, path, json!({}))?;
         request.token = Some(SecretString::new(token.to_owned()));
-        SecretJson::of(self.run(request).await?)
+        SecretJson::of(self.run(request, RequestContext::default()).await?)
     }
 
     /// Returns `sys/seal-status` as a client without a token sees it.
@@ -283,16 +363,31 @@ impl PageRequest {
         self.call_public(Operation::Read, "sys/seal-status", json!({})).await?.parse()
     }
 
-    /// Lists one page of a folder. It begins after the name in the URL's parameter `after`.
+    /// Lists one page of a folder, as the URL's parameters `after` and `filter` say.
     pub async fn list(&self, path: &str) -> Result<Listing, ApiError> {
-        let fields = json!({ "after": self.query("after"), "limit": PAGE_SIZE + 1 });
+        self.list_page(path, self.query("after"), self.query("filter").trim()).await
+    }
+
+    /// Returns the first page of a folder's names, whatever the URL says.
+    pub async fn first_names(&self, path: &str) -> Result<Vec<String>, ApiError> {
+        Ok(self.list_page(path, "", "").await?.names)
+    }
+
+    /// Lists the names after `after` that contain `filter`, in upper or lower case.
+    async fn list_page(&self, path: &str, after: &str, filter: &str) -> Result<Listing, ApiError> {
+        // The API has no filter, so the console needs all names then.
+        let fields = json!({ "after": after, "limit": if filter.is_empty() { PAGE_SIZE + 1 } else { 0 } });
         let answer = match self.call(Operation::List, path, fields).await {
             Err(ApiError::NotFound) => return Ok(Listing::default()),
             answer => answer?,
         };
-        let all = answer.texts("keys");
-        let next =
-            (all.len() > PAGE_SIZE).then(|| format!("?after={}", encode_parameter(all[PAGE_SIZE - 1])));
+        let (mut all, wanted) = (answer.texts("keys"), filter.to_lowercase());
+        all.retain(|name| name.to_lowercase().contains(&wanted));
+        all.sort_unstable();
+        let filter =
+            if filter.is_empty() { String::new() } else { format!("&filter={}", encode_parameter(filter)) };
+        let next = (all.len() > PAGE_SIZE)
+            .then(|| format!("?after={}{filter}", encode_parameter(all[PAGE_SIZE - 1])));
         Ok(Listing { names: all.into_iter().take(PAGE_SIZE).map(str::to_owned).collect(), next, answer })
     }
 
@@ -318,8 +413,12 @@ impl PageRequest {
     }
 
     /// Runs a request with the rules of the listener and the quotas that apply to the API.
-    async fn run(&self, mut request: Request) -> Result<logical::Response, ApiError> {
-        let (core, mut context) = (&self.core, RequestContext::default());
+    async fn run(
+        &self,
+        mut request: Request,
+        mut context: RequestContext,
+    ) -> Result<logical::Response, ApiError> {
+        let core = &self.core;
         core.resolve_path(&mut request);
         self.front_end.rules.restrict(&request, &mut context)?;
         let decision = match core.check_rate_limit(&request) {

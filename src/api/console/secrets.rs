@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use similar::{ChangeTag, TextDiff};
 
 use super::{
-    format::{JsonFields as _, Link, MAX_VERSIONS, encode_parameter, encode_path, is_plain, secret_json},
+    format::{JsonFields as _, Link, MAX_VERSIONS, as_text, encode_parameter, encode_path, secret_json},
     page::{PageResult, download, redirect},
     page_request::{Capabilities, Listing, PageRequest, SecretJson, unless_denied},
     secret_editor,
@@ -289,7 +289,7 @@ pub(super) async fn show(request: Arc<PageRequest>) -> PageResult {
                     }
                     _ if error == ApiError::NotFound => Err(ApiError::NotFoundBecause(
                         "No secret or folder has exactly this path. The console does not search in folders: \
-                         open them, or enter the whole path."
+                         open and filter them, or enter the whole path."
                             .to_owned(),
                     )),
                     _ => Err(error),
@@ -321,14 +321,6 @@ async fn show_secret(request: &PageRequest, location: &KvPath, error: Option<Api
     let page =
         SecretPage { request, location, secret: secret.as_ref(), fields, metadata: &metadata, capabilities };
     request.show_with(error, &location.path(), &page)
-}
-
-/// Returns a string as it is, if a browser can show it, and any other value as JSON.
-fn as_text(value: &Value) -> SecretString {
-    value
-        .as_str()
-        .filter(|text| is_plain(text))
-        .map_or_else(|| secret_json(value), |text| SecretString::new(text.to_owned()))
 }
 
 /// The items that fit on one page, and the number of the others.

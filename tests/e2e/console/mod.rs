@@ -5,6 +5,7 @@
 mod editing;
 mod key_holders;
 mod security;
+mod settings;
 
 use std::{collections::BTreeMap, time::Duration};
 

@@ -1,4 +1,4 @@
-// The script of the console. It is optional: every page works without it.
+// The script of the console. It is optional: every page but the upload of a snapshot works without it.
 "use strict";
 
 const POLL_MS = 1500;
@@ -101,15 +101,21 @@ function addLineNumbers(editor) {
   render();
 }
 
+// Returns the body and the headers for a form. A file is the whole body, so that the node can stream it to its disk.
+function contentOf(form, button) {
+  const fields = new FormData(form, button);
+  if (!form.hasAttribute("data-upload")) return { body: new URLSearchParams(fields) };
+  return { body: fields.get("file"), headers: { "x-csrf-token": fields.get("csrf_token"), "x-confirm": fields.get("confirm") } };
+}
+
 // Sends an editor's form in the background. So the form stays if the node or a proxy fails.
 async function sendEditor(form, button) {
   let problem = "The node does not answer, so this may not be saved. Your input is still here: try again.";
   try {
-    const body = new URLSearchParams(new FormData(form, button));
-    const response = await fetch(location.href, { method: "POST", body });
+    const response = await fetch(location.href, { method: "POST", ...contentOf(form, button) });
     if (response.redirected) return location.assign(response.url);
     const page = await parse(response);
-    if (one("[data-editor]", page)) {
+    if (one("[data-editor], [data-answer]", page)) {
       one("main").replaceWith(one("main", page));
       return setUp();
     }
@@ -139,7 +145,8 @@ addEventListener("pageshow", () => all("form").forEach((form) => form.removeAttr
 
 function setUp() {
   addCopyButtons();
-  (one("#error") ?? one("[data-editor] [autofocus]"))?.focus();
+  (one("#error") ?? one("[data-editor] [autofocus], [data-answer]"))?.focus();
+  for (const fields of all("[data-upload] fieldset")) fields.disabled = false;
   all(".numbered").forEach(addLineNumbers);
 }
 

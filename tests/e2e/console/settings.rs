@@ -1,0 +1,210 @@
+//! The checklist of the setup, generated forms, and the other pages for administrators.
+
+use std::collections::BTreeSet;
+
+use futures_util::future::join_all;
+use keystead_chaos::{Cluster, Response};
+use serde_json::{Value, json};
+
+use super::{Browser, api, assert_page, hidden_field, token_with, with_console};
+use crate::common::one_node;
+
+const PAGES: &str = "/ui/settings/path/";
+const SECRET: &str = "stored-secret";
+
+async fn start() -> (Cluster, Browser) {
+    let cluster = with_console(one_node()).ready().await.unwrap();
+    let root = Browser::logged_in(cluster.at(0), &cluster.keys().root_token).await;
+    (cluster, root)
+}
+
+async fn read(cluster: &Cluster, path: &str) -> Value {
+    api(cluster, "GET", path, Value::Null).await["data"].take()
+}
+
+/// Returns each text of a page between `start` and the next quotation mark.
+fn texts_after(page: &Response, start: &str) -> Vec<String> {
+    page.text().split(start).skip(1).map(|rest| rest.split('"').next().unwrap().to_owned()).collect()
+}
+
+/// Returns a record of each kind: its path, its fields, and a change. The fields differ from their defaults.
+async fn records(cluster: &Cluster) -> Value {
+    for method in ["approle", "cert", "jwt", "kubernetes", "ldap", "userpass"] {
+        api(cluster, "PUT", &format!("sys/auth/{method}"), json!({ "type": method })).await;
+    }
+    api(cluster, "PUT", "sys/mounts/transit", json!({ "type": "transit" })).await;
+    let create = async |path, id: &str, fields| {
+        let answer = api(cluster, "PUT", &format!("identity/{path}"), fields).await;
+        answer["data"][id].as_str().unwrap().to_owned()
+    };
+    let alias = json!({ "name": "a", "mount_accessor": read(cluster, "sys/auth/ldap").await["accessor"] });
+    let entity_alias = create("entity-alias", "id", alias.clone()).await;
+    let group_alias = create("group-alias", "id", alias.clone()).await;
+    let entity = create("entity", "id", json!({ "name": "a" })).await;
+    let totp = create("mfa/method/totp", "method_id", json!({ "issuer": "a" })).await;
+    let pem = include_str!("../../fixtures/6e1e4078/web.pem");
+    let uses = json!({ "token_num_uses": 7 });
+    json!([
+        ["secret/config", { "cas_required": true, "delete_version_after": "1h" }, { "max_versions": 7 }],
+        ["transit/config/keys", {}, { "disable_upsert": true }],
+        ["transit/kes/policies/a", { "allow": ["/v1/status"] }, { "deny": ["/v1/metrics"] }],
+        ["auth/token/roles/a", { "allowed_policies": "a", "orphan": true, "renewable": false }, uses],
+        ["auth/approle/role/a", { "bind_secret_id": false, "secret_id_bound_cidrs": "127.0.0.0/8" }, uses],
+        ["auth/userpass/users/a", { "password": SECRET, "token_policies": "a" }, uses],
+        ["auth/cert/config", { "role_cache_size": 7 }, { "disable_binding": true }],
+        ["auth/cert/certs/a", { "certificate": pem, "allowed_common_names": "a", "display_name": "b" }, uses],
+        ["auth/jwt/config", { "jwt_validation_pubkeys": [pem], "bound_issuer": "a" }, { "default_role": "b" }],
+        ["auth/jwt/role/a", {
+            "role_type": "jwt", "user_claim": "sub", "bound_claims_type": "glob", "bound_claims": { "a": "b*" },
+            "bound_audiences": "a", "user_claim_json_pointer": true, "clock_skew_leeway": 5, "max_age": 60,
+        }, uses],
+        ["auth/jwt/role/b", {
+            "user_claim": "sub", "allowed_redirect_uris": "https://a.example", "callback_mode": "direct",
+        }, uses],
+        ["auth/kubernetes/config", {
+            "kubernetes_host": "https://a.example", "kubernetes_ca_cert": pem, "disable_local_ca_jwt": true,
+        }, { "issuer": "b" }],
+        ["auth/kubernetes/role/a", {
+            "bound_service_account_names": "a", "bound_service_account_namespaces": "a", "audience": "a",
+            "alias_name_source": "serviceaccount_name",
+        }, uses],
+        ["auth/ldap/config", { "url": "ldap://a.example", "starttls": true, "binddn": "cn=a", "bindpass": SECRET }, uses],
+        ["auth/ldap/groups/a", { "policies": "a" }, { "policies": ["b"] }],
+        ["auth/ldap/users/a", { "groups": "a,b" }, { "policies": ["b"] }],
+        ["identity/entity/name/a", { "disabled": true, "metadata": { "a": "b" } }, { "policies": ["b"] }],
+        ["identity/group/name/a", { "member_entity_ids": [entity] }, { "policies": ["b"] }],
+        [format!("identity/entity-alias/id/{entity_alias}"), { "custom_metadata": { "a": "b" } }, { "name": "b" }],
+        [format!("identity/group-alias/id/{group_alias}"), alias, { "name": "b" }],
+        [format!("identity/mfa/method/totp/{totp}"), { "issuer": "a", "digits": 8, "method_name": "a" }, { "issuer": "b" }],
+        ["identity/mfa/login-enforcement/a", { "mfa_method_ids": [totp], "identity_entity_ids": [entity] },
+            { "auth_method_types": ["ldap"] }],
+        ["identity/oidc/config", {}, { "issuer": "https://a.example" }],
+        ["identity/oidc/key/a", { "algorithm": "EdDSA", "rotation_period": "9h" }, { "allowed_client_ids": ["b"] }],
+        ["identity/oidc/role/a", { "key": "a", "ttl": "5m" }, { "client_id": "b" }],
+    ])
+}
+
+#[tokio::test]
+async fn a_generated_form_changes_only_the_edited_field() {
+    let (cluster, mut root) = start().await;
+    let mut faults = Vec::new();
+    for record in records(&cluster).await.as_array().unwrap() {
+        let (path, (name, value)) =
+            (record[0].as_str().unwrap(), record[2].as_object().unwrap().iter().next().unwrap());
+        api(&cluster, "PUT", path, record[1].clone()).await;
+        let (mut expected, url) = (read(&cluster, path).await, format!("{PAGES}{path}"));
+        let page = root.get(&url).await;
+        assert!(!page.text().contains(SECRET), "{path}");
+        let (field, opened) = (format!("field.{name}"), format!("opened.{name}"));
+        let (old, new) = (hidden_field(&page, &opened), value.to_string());
+        let removed = texts_after(&page, "type=\"checkbox\" name=\"");
+        let mut form = vec![(&*field, new.trim_matches(['[', '"', ']'])), (&opened, &old)];
+        form.extend(removed.iter().map(|name| (name.as_str(), "on")));
+        let status = root.post(&url, &form).await.status;
+
+        expected[name] = value.clone();
+        for (name, stored) in read(&cluster, path).await.as_object().unwrap() {
+            let always_changes = ["last_update_time", "modify_index", "created_at"].contains(&name.as_str());
+            if *stored != expected[name] && !always_changes {
+                faults.push(format!("{path} ({status}): {name} is {stored}, not {}", expected[name]));
+            }
+        }
+    }
+    assert!(faults.is_empty(), "{faults:#?}");
+
+    // Each link between the generated pages leads to a page.
+    let (mut seen, mut open) =
+        (BTreeSet::new(), vec!["/ui/settings/engines".to_owned(), "/ui/settings/auth".into()]);
+    while let Some(url) = open.pop() {
+        let page = root.get(&url).await;
+        assert!(page.status == 200 && !page.text().contains(SECRET), "{url}: {}", page.text());
+        let links = texts_after(&page, "href=\"").into_iter();
+        let links = links.map(|link| if link.starts_with("?view") { format!("{url}{link}") } else { link });
+        open.extend(links.filter(|link| link.starts_with(PAGES) && seen.insert(link.clone())));
+    }
+    assert!(seen.contains("/ui/settings/path/auth/approle/role/a/secret-id"), "{seen:?}");
+}
+
+#[tokio::test]
+async fn a_save_drops_a_stored_secret_only_on_request() {
+    let (cluster, mut root) = start().await;
+    api(&cluster, "PUT", "sys/auth/kubernetes", json!({ "type": "kubernetes" })).await;
+    let config = json!({ "kubernetes_host": "https://a.example", "disable_local_ca_jwt": true, "token_reviewer_jwt": SECRET });
+    api(&cluster, "PUT", "auth/kubernetes/config", config).await;
+    let page = root.post("/ui/settings/path/auth/kubernetes/config", &[("field.issuer", "a")]).await;
+    assert_page(&page, 400, "again, or choose to save without it");
+    assert_eq!(read(&cluster, "auth/kubernetes/config").await["token_reviewer_jwt_set"], true);
+}
+
+#[tokio::test]
+async fn secrets_have_no_generated_page() {
+    let (cluster, root) = start().await;
+    api(&cluster, "PUT", "sys/mounts/old", json!({ "type": "kv" })).await;
+    for path in ["old/config", "cubbyhole/config", "secret/data/config"] {
+        api(&cluster, "PUT", path, json!({ "data": { "max_versions": SECRET } })).await;
+        assert_eq!(root.get(&format!("{PAGES}{path}")).await.status, 404, "{path}");
+    }
+}
+
+#[tokio::test]
+async fn simultaneous_changes_of_members_are_not_lost() {
+    let (cluster, root) = start().await;
+    api(&cluster, "PUT", "identity/group/name/team", json!({})).await;
+    let names: Vec<_> = (0..32).map(|number| format!("user-{number}")).collect();
+    for name in &names {
+        api(&cluster, "PUT", "identity/entity", json!({ "name": name })).await;
+    }
+    let add = async |name: &String| {
+        root.clone().post("/ui/access/groups?name=team", &[("action", "add-member"), ("member", name)]).await
+    };
+    let (saved, refused): (Vec<_>, Vec<_>) =
+        join_all(names.iter().map(add)).await.into_iter().partition(|page| page.status == 303);
+    refused.iter().for_each(|page| assert_page(page, 400, "has changed meanwhile"));
+    assert!(!saved.is_empty());
+    let group = read(&cluster, "identity/group/name/team").await;
+    assert_eq!(group["member_entity_ids"].as_array().unwrap().len(), saved.len());
+}
+
+#[tokio::test]
+async fn the_checklist_needs_a_login_to_revoke_the_root_token() {
+    let (cluster, root) = start().await;
+    let everything = r#"path "*" { capabilities = ["create", "read", "update", "list", "sudo"] }"#;
+    let child = Browser::logged_in(cluster.at(0), &token_with(&cluster, everything).await).await;
+    for mut browser in [root, child] {
+        let page = browser.post("/ui/settings", &[("action", "revoke-root"), ("confirm", "root")]).await;
+        assert_page(&page, 400, "Log in as an administrator first");
+    }
+}
+
+#[tokio::test]
+async fn the_checklist_replaces_no_user_and_no_policy() {
+    let (cluster, mut root) = start().await;
+    let form = [("action", "administrator"), ("username", "ana"), ("password", SECRET), ("repeated", SECRET)];
+    assert_eq!(root.post("/ui/settings", &form).await.status, 303);
+    assert_page(&root.post("/ui/settings", &form).await, 400, "This user exists");
+    api(&cluster, "PUT", "sys/policies/acl/admin", json!({ "policy": "# ours" })).await;
+    assert_page(&root.post("/ui/settings", &form).await, 400, "Another policy");
+    assert_eq!(read(&cluster, "sys/policies/acl/admin").await["policy"], "# ours");
+}
+
+#[tokio::test]
+async fn administration_needs_the_csrf_token_and_the_rights() {
+    let (cluster, root) = start().await;
+    let mut guessing = Browser { csrf_token: "guessed".to_owned(), ..root.clone() };
+    let mut user = Browser::logged_in(cluster.at(0), &token_with(&cluster, "# nothing").await).await;
+    for (url, field) in [
+        ("/ui/settings", ("action", "audit")),
+        ("/ui/settings/engines?view=new", ("field.type", "transit")),
+        ("/ui/settings/path/secret/", ("confirm", "secret")),
+        ("/ui/settings/path/secret/config", ("field.max_versions", "1")),
+        ("/ui/settings/restore", ("confirm", "restore")),
+        ("/ui/access/tokens?view=new", ("field.policies", "default")),
+        ("/ui/access/leases/auth/", ("confirm", "auth/")),
+        ("/ui/cluster/seal", ("confirm", "n1")),
+    ] {
+        assert_page(&guessing.post(url, &[field]).await, 403, "does not belong to your session");
+        assert_eq!(user.post(url, &[field]).await.status, 403, "{url}");
+    }
+    assert_eq!(read(&cluster, "secret/config").await["max_versions"], 0);
+    assert_eq!(read(&cluster, "sys/audit").await, json!({}));
+}
