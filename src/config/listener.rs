@@ -314,7 +314,7 @@ pub(super) const UNIX_KEYS: Keys = &[
 ];
 
 /// The restrictions of a `listener "tcp"` that a `listener "unix"` does not enforce.
-const TCP_ONLY_KEYS: Keys = &[
+pub(super) const TCP_ONLY_KEYS: Keys = &[
     ("require_request_header", Unenforced),
     ("tls_require_and_verify_client_cert", Unenforced),
     ("client_authorized_addrs", Unenforced),

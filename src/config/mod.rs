@@ -12,7 +12,7 @@
 //! - `environment` applies the environment variables.
 //!
 //! To add a key, add it to the table of its block, add a field to the type, and read it in the
-//! function that builds the type.
+//! function that builds the type. Then describe it in `docs/configuration.md`; a test checks that.
 
 mod address;
 mod environment;
@@ -22,6 +22,8 @@ mod fuzz_tests;
 pub(crate) mod hcl;
 mod listener;
 mod listener_api;
+#[cfg(test)]
+mod reference_tests;
 mod seal;
 mod section;
 mod server;
@@ -55,11 +57,11 @@ pub use seal::{
 };
 pub use section::nearest;
 pub use server::{
-    AuditDeviceKind, DEFAULT_LEASE_TTL_S, DEFAULT_MAX_REQUEST_DURATION, LinearizableReads, LogFormat,
-    LogLevel, LogRotation, PluginConfig, ServerConfig, UnauthenticatedAccess,
+    AuditDeviceKind, DEFAULT_LEASE_TTL_S, DEFAULT_LOG_AGE, DEFAULT_MAX_REQUEST_DURATION, LinearizableReads,
+    LogFormat, LogLevel, LogRotation, PluginConfig, ServerConfig, UnauthenticatedAccess,
 };
 pub use service_registration::PodConfig;
-pub use storage::{ClientKeyPem, RaftStorageConfig, RetryJoin, StorageConfig};
+pub use storage::{ClientKeyPem, DEFAULT_ENTRY_SIZE, RaftStorageConfig, RetryJoin, StorageConfig};
 pub use telemetry::TelemetryConfig;
 pub use user_lockout::{LockoutConfig, UserLockouts};
 pub use value::{parse_duration, parse_duration_ns};

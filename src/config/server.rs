@@ -236,6 +236,9 @@ pub struct PluginConfig {
 /// Default of `default_lease_ttl` and `max_lease_ttl`, as in Vault: 32 days in seconds.
 pub const DEFAULT_LEASE_TTL_S: u64 = 32 * 24 * 3600;
 
+/// Default of `log_rotate_duration`, as in Vault.
+pub const DEFAULT_LOG_AGE: Duration = Duration::from_secs(24 * 3_600);
+
 /// Vault's default time limit for a request.
 pub const DEFAULT_MAX_REQUEST_DURATION: Duration = Duration::from_secs(90);
 

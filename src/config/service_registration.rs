@@ -12,7 +12,8 @@ pub struct PodConfig {
     pub pod_name: Option<String>,
 }
 
-const KEYS: Keys = &[("namespace", Supported), ("pod_name", Supported)];
+/// The known keys of the block.
+pub(super) const KEYS: Keys = &[("namespace", Supported), ("pod_name", Supported)];
 
 /// Parses the block `service_registration`. As in Vault, environment variables override it.
 pub(super) fn read(

@@ -13,6 +13,9 @@ use super::section::{Block, KeySupport, Keys, Section, nearest, printable};
 
 use KeySupport::{NotNeeded, NotYet, Supported};
 
+/// Default of `max_entry_size` in bytes, as in Vault.
+pub const DEFAULT_ENTRY_SIZE: u64 = 1 << 20;
+
 /// Largest `performance_multiplier`, which gives the slowest elections.
 const MAX_MULTIPLIER: u64 = 10;
 

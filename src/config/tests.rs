@@ -17,7 +17,7 @@ fn directory(files: &[(&str, &str)]) -> TempDir {
     directory
 }
 
-fn load_text(text: &str) -> Result<ServerConfig, ConfigError> {
+pub(super) fn load_text(text: &str) -> Result<ServerConfig, ConfigError> {
     let files = [source::parse(Path::new("vault.hcl"), text)?];
     let mut warnings = Vec::new();
     let entries = source::merge(&files, &mut warnings);

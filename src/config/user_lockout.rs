@@ -5,7 +5,8 @@ use bincode::{Decode, Encode};
 use super::error::{ConfigError, ConfigWarning};
 use super::section::{KeySupport::Supported, Keys, Section};
 
-const KEYS: Keys = &[
+/// The known keys of the block.
+pub(super) const KEYS: Keys = &[
     ("lockout_threshold", Supported),
     ("lockout_duration", Supported),
     ("lockout_counter_reset", Supported),

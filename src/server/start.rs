@@ -21,8 +21,8 @@ use crate::{
     api,
     audit::AllowedDevices,
     config::{
-        LinearizableReads, ListenAddress, PodConfig, RaftStorageConfig, RetryJoin, SealStanza,
-        SealStanzaKind, ServerConfig, StorageConfig, TcpListenerConfig,
+        DEFAULT_ENTRY_SIZE, LinearizableReads, ListenAddress, PodConfig, RaftStorageConfig, RetryJoin,
+        SealStanza, SealStanzaKind, ServerConfig, StorageConfig, TcpListenerConfig,
     },
     core::{Core, Settings, node::Node as _},
     logical::uuid,
@@ -30,9 +30,6 @@ use crate::{
     seal,
     secret::SecretString,
 };
-
-/// Default of `max_entry_size` in bytes, as in Vault.
-const DEFAULT_ENTRY_SIZE: u64 = 1 << 20;
 
 /// Settings of a development server (`-dev`). Other servers use the defaults.
 #[derive(Default)]

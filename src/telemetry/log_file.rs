@@ -4,13 +4,10 @@ use std::{
     fs::{self, File, OpenOptions},
     io::{self, Write as _},
     path::{Path, PathBuf},
-    time::{Duration, Instant, SystemTime},
+    time::{Instant, SystemTime},
 };
 
-use crate::config::LogRotation;
-
-/// Maximum age of a log file if none is configured, as in Vault.
-const DEFAULT_AGE: Duration = Duration::from_secs(24 * 3_600);
+use crate::config::{DEFAULT_LOG_AGE, LogRotation};
 
 /// An open log file that is rotated by size and age.
 pub struct LogFile {
@@ -41,7 +38,7 @@ impl LogFile {
         let length = line.len() as u64;
         let full =
             self.rotation.bytes.is_some_and(|max| max > 0 && self.bytes > 0 && self.bytes + length > max);
-        let age = self.rotation.duration.filter(|age| !age.is_zero()).unwrap_or(DEFAULT_AGE);
+        let age = self.rotation.duration.filter(|age| !age.is_zero()).unwrap_or(DEFAULT_LOG_AGE);
         if full || self.opened.elapsed() >= age {
             self.rotate()?;
         }
