@@ -70,23 +70,36 @@ fn break_glass() {
     check_transcript("break_glass", &Fixture::start_with_seal());
 }
 
-/// Runs the examples of the guide in one shell, except those that need an HSM or another server.
-#[test]
-fn commands_of_the_guide_to_keys_work() {
-    let sections = include_str!("../../../docs/keys.md").split("\n## ");
+/// Runs the commands in `guide` in one shell, and returns their output. Each must succeed.
+fn run_guide(guide: &str) -> String {
     let mut script = String::from("set -e\n");
-    for section in sections.filter(|section| !section.contains("-hsm=") && !section.contains("-from=")) {
-        let mut is_document = false;
-        for line in section.lines() {
-            if let Some(command) = line.strip_prefix("$ ").or(is_document.then_some(line)) {
-                let _ = writeln!(script, "{command}");
-                is_document = line.ends_with("<<EOF") || is_document && line != "EOF";
-            }
+    let mut is_document = false;
+    for line in guide.lines() {
+        if let Some(command) = line.strip_prefix("$ ").or(is_document.then_some(line)) {
+            let _ = writeln!(script, "{command}");
+            is_document = line.ends_with("<<EOF") || is_document && line != "EOF";
         }
     }
     let printed = Fixture::start_dev().run(&script);
-    assert!(printed.contains("card 4111") && printed.contains("Verified OK"), "{printed}");
     assert!(!printed.lines().any(|line| line.starts_with(['!', '?'])), "{printed}");
+    printed
+}
+
+/// Runs the examples of the guide, except those that need an HSM or another server.
+#[test]
+fn commands_of_the_guide_to_keys_work() {
+    let sections = include_str!("../../../docs/keys.md").split("\n## ");
+    let local = sections.filter(|section| !section.contains("-hsm=") && !section.contains("-from="));
+    let printed = run_guide(&local.collect::<String>());
+    assert!(printed.contains("card 4111") && printed.contains("Verified OK"), "{printed}");
+}
+
+#[test]
+fn commands_of_the_guide_to_kv_and_policies_work() {
+    let printed = run_guide(include_str!("../../../docs/kv-and-policies.md"));
+    for shown in ["first", "Allowed: read on apps/data/shop/db", "deny\n", "map[password:third user:shop]"] {
+        assert!(printed.contains(shown), "{shown} is not in {printed}");
+    }
 }
 
 transcripts! {
