@@ -6,6 +6,7 @@ mod dev;
 mod drill;
 mod guide;
 mod guide_commands;
+mod links;
 mod logging;
 mod metrics;
 mod migrate;
