@@ -89,7 +89,7 @@ impl LeaseQuotas {
     /// Returns the id of the quota that counts a token. `None` if no quota applies to the token.
     /// It is also `None` if the auth method is disabled, which makes the token invalid.
     pub(crate) fn quota_for(&self, record: &TokenRecord, mounts: &MountTable) -> Option<QuotaId> {
-        if record.mount.is_some_and(|mount| !mounts.has_auth(mount)) {
+        if record.mount.is_some_and(|mount| !mounts.has_auth(mount, &record.path)) {
             return None;
         }
         self.applicable(record).map(|quota| quota.id)

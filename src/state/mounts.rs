@@ -271,17 +271,23 @@ impl MountTable {
 
     /// Returns the mount that serves a request path, and the rest of the path below the mount.
     pub fn route<'a, 'p>(&'a self, path: &'p str) -> Option<(&'a MountEntry, &'p str)> {
-        self.mounts.iter().find_map(|mount| match path.strip_prefix(mount.path.as_str()) {
+        // No mount is below another. So only the last one that is sorted before `path/` can match.
+        let is_before = |mount: &MountEntry| mount.path.bytes().le(path.bytes().chain(*b"/"));
+        let mount = self.mounts[..self.mounts.partition_point(is_before)].last()?;
+        match path.strip_prefix(mount.path.as_str()) {
             Some(rest) => Some((mount, rest)),
             // `secret` without its slash is also the root of the mount.
             None => (mount.path.strip_suffix('/') == Some(path)).then_some((mount, "")),
-        })
+        }
     }
 
     /// Whether an auth method with this mount id is enabled.
     /// Tokens of a disabled method are invalid.
-    pub fn has_auth(&self, id: MountId) -> bool {
-        self.mounts.iter().any(|mount| mount.id == id && mount.is_auth())
+    ///
+    /// `login_path` is the path that issued the token. It finds the mount quickly, unless that was moved.
+    pub fn has_auth(&self, id: MountId, login_path: &str) -> bool {
+        let likely = self.route(login_path).map(|(mount, _)| mount);
+        likely.into_iter().chain(&self.mounts).any(|mount| mount.id == id && mount.is_auth())
     }
 
     /// Returns the mounts of all secrets engines.
@@ -296,7 +302,7 @@ impl MountTable {
 
     /// Returns the mount at exactly this path.
     pub fn at(&self, path: &str) -> Option<&MountEntry> {
-        self.mounts.iter().find(|mount| mount.path == path)
+        self.route(path).map(|(mount, _)| mount).filter(|mount| mount.path == path)
     }
 
     /// Enables a mount: adds it to the table.
@@ -537,5 +543,23 @@ mod tests {
         assert!(table.at("kv1/").is_none());
         assert_eq!(table.at("kv1/deeper/").unwrap().id, before);
         assert!(table.mounts.is_sorted_by_key(|mount| mount.path.clone()));
+    }
+
+    #[test]
+    fn similar_paths_are_routed_to_their_own_mounts() {
+        let names = ["a", "a-b", "a.b/c", "a.b/c-", "a0", "ab", "é"];
+        let mut table = MountTable::initial(true);
+        names.iter().for_each(|name| table.enable(kv(&format!("{name}/"))).unwrap());
+        for name in names {
+            for end in ["", "/", "/-", "/x/y/", "/é"] {
+                let path = format!("{name}{end}");
+                let (mount, rest) = table.route(&path).unwrap();
+                assert_eq!((&mount.path, rest), (&format!("{name}/"), end.trim_start_matches('/')));
+                assert_eq!(table.at(&path).is_some(), end == "/");
+            }
+        }
+        for path in ["", "/", "a-", "a.b", "a.b/", "a.b/d", "abc/x", "z"] {
+            assert!(table.route(path).is_none(), "{path}");
+        }
     }
 }

@@ -53,7 +53,7 @@ impl Core {
                 return Ok(false);
             }
             match record.mount {
-                Some(mount) => Ok(self.mounts.table(&unsealed.barrier, txn)?.has_auth(mount)),
+                Some(mount) => Ok(self.mounts.table(&unsealed.barrier, txn)?.has_auth(mount, &record.path)),
                 None => Ok(true),
             }
         };
