@@ -35,10 +35,8 @@ fn read_page(
         (view.memtable.range(from, end, limit), Arc::clone(&view.tree))
     };
     let mut next = (changed.len() == limit).then(|| successor(&changed[limit - 1].0));
-    let mut keys = BTreeSet::new();
-    for item in tree.range(from, next.as_deref().or(end)).take(limit) {
-        keys.insert(item?.0);
-    }
+    let rows = tree.range(from, next.as_deref().or(end)).take(limit);
+    let mut keys = rows.map(|row| row.map(|(key, _)| key)).collect::<Result<BTreeSet<_>, _>>()?;
     if keys.len() == limit {
         let last = keys.last().expect("the limit is not zero");
         next = Some(successor(last));

@@ -27,8 +27,10 @@ use crate::{cache::Cache, disk::datadir::DataDir, error::StorageError};
 
 /// Size of the row cache.
 const ROW_CACHE_BYTES: usize = 12 * 1024 * 1024;
-/// Larger rows are not cached.
-const MAX_CACHED_ROW_BYTES: usize = 16 * 1024;
+/// Larger rows are not cached. Each write checks the row of the mount table, so that must fit.
+const MAX_CACHED_ROW_BYTES: usize = 512 * 1024;
+/// Larger rows are cached only when they are read.
+const MAX_CACHED_NEW_ROW_BYTES: usize = 16 * 1024;
 /// Maximum size of the undo log of a snapshot that waits for the flusher.
 const UNDO_BYTES: usize = 64 * 1024 * 1024;
 
@@ -191,7 +193,7 @@ impl SharedState {
         view.commits += 1;
         for (key, ChangedRow { row, .. }) in &batch.rows {
             let bytes = Row::weight(key, row.as_ref());
-            match row.as_ref().filter(|_| bytes <= MAX_CACHED_ROW_BYTES) {
+            match row.as_ref().filter(|_| bytes <= MAX_CACHED_NEW_ROW_BYTES) {
                 Some(row) => self.cache.insert(key.clone(), Some(row.to_owned_memory()), bytes),
                 None => self.cache.remove(key),
             }

@@ -122,6 +122,18 @@ fn flushed_rows_are_read_from_the_cache() {
     assert_eq!((cached("a").expect("cached").map(|row| row.version().index), cached("b")), (Some(2), None));
 }
 
+#[test]
+fn large_row_is_cached_from_its_first_read_until_it_changes() {
+    let base = tempfile::tempdir().expect("tempdir");
+    let state = open(base.path());
+    for index in 1..=2 {
+        state.apply(vec![write(index, vec![put("a", vec![0; 200_000])])]).expect("applied");
+        flush(&state);
+        assert_eq!(state.get(&key("a")).expect("read").expect("stored").version.index, index);
+        assert!(state.shared.cached(&row::record_key(&key("a"))).is_some());
+    }
+}
+
 /// Returns the digest after comparing it with all rows.
 fn scrubbed(state: &TreeState) -> [u8; 32] {
     state.snapshot().expect("free").verify().expect("the digest that followed the changes")
