@@ -5,6 +5,8 @@ use std::io;
 use serde::Serialize;
 use serde_json::ser::{CompactFormatter, Formatter, Serializer};
 
+use super::json::find_byte;
+
 /// Serializes a value as JSON like Go's `encoding/json`, without a trailing newline.
 ///
 /// # Panics
@@ -38,14 +40,22 @@ pub fn push_escaped(out: &mut String, document: &str) {
     }
 }
 
-/// Splits a text into parts and the escape sequences that replace the characters after them. The
-/// sequence after the last part is empty.
-fn split_at_escapes(text: &str) -> impl Iterator<Item = (&str, &'static str)> {
-    text.split_inclusive(|character| !escape(character).is_empty()).map(|part| {
-        let last = part.chars().next_back().unwrap_or_default();
+/// Splits a text into parts and the escape sequences that replace the characters after them. A
+/// sequence can be empty.
+fn split_at_escapes(mut text: &str) -> impl Iterator<Item = (&str, &'static str)> {
+    // U+2028 and U+2029 begin with the byte 0xE2, like other characters of three bytes.
+    let may_need_escape = |byte| (byte == b'<') | (byte == b'>') | (byte == b'&') | (byte == 0xE2);
+    std::iter::from_fn(move || {
+        let end = match find_byte(text.as_bytes(), may_need_escape) {
+            Some(at) => at + text[at..].chars().next()?.len_utf8(),
+            None => text.len(),
+        };
+        let part;
+        (part, text) = text.split_at(end);
+        let last = part.chars().next_back()?;
         let escape = escape(last);
         let length = if escape.is_empty() { part.len() } else { part.len() - last.len_utf8() };
-        (&part[..length], escape)
+        Some((&part[..length], escape))
     })
 }
 
@@ -83,5 +93,15 @@ mod tests {
     fn keys_and_values_are_escaped() {
         let value = json!({"<k>": "a&b\u{2028}\n\"é"});
         assert_eq!(to_string(&value), "{\"\\u003ck\\u003e\":\"a\\u0026b\\u2028\\n\\\"é\"}");
+    }
+
+    #[test]
+    fn escapes_are_found_at_every_position() {
+        for length in 0..70 {
+            let plain = "x".repeat(length);
+            let mut out = String::new();
+            push_escaped(&mut out, &["", "<", "€", "\u{2029}", "é&", ""].join(&plain));
+            assert_eq!(out, ["", "\\u003c", "€", "\\u2029", "é\\u0026", ""].join(&plain));
+        }
     }
 }

@@ -117,6 +117,17 @@ pub fn wipe(values: &mut dyn Iterator<Item = &mut Value>) {
     }
 }
 
+/// Returns the position of the first byte that matches, such as one that needs an escape.
+///
+/// It tests whole blocks without a branch, for which the compiler uses vector instructions.
+pub fn find_byte(bytes: &[u8], matches: impl Fn(u8) -> bool) -> Option<usize> {
+    const BLOCK: usize = 16;
+    let has_none =
+        |block: &&[u8; BLOCK]| block.iter().fold(0, |any, byte| any | u8::from(matches(*byte))) == 0;
+    let skipped = bytes.as_chunks().0.iter().take_while(has_none).count() * BLOCK;
+    bytes[skipped..].iter().position(|byte| matches(*byte)).map(|at| skipped + at)
+}
+
 /// Replaces escapes of lone surrogates by `\ufffd`. `None` if there are none.
 fn replace_lone_surrogates(input: &[u8]) -> Option<Zeroizing<Vec<u8>>> {
     let escape = |at: usize| -> Option<u16> {
@@ -125,7 +136,7 @@ fn replace_lone_surrogates(input: &[u8]) -> Option<Zeroizing<Vec<u8>>> {
     };
     let mut replaced: Option<Zeroizing<Vec<u8>>> = None;
     let mut at = 0;
-    while let Some(next) = input.get(at..).and_then(|rest| rest.iter().position(|byte| *byte == b'\\')) {
+    while let Some(next) = input.get(at..).and_then(|rest| find_byte(rest, |byte| byte == b'\\')) {
         at += next;
         at += match (escape(at), escape(at + 6)) {
             (Some(0xD800..=0xDBFF), Some(0xDC00..=0xDFFF)) => 12,
