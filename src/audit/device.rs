@@ -29,6 +29,9 @@ const QUICK_WRITE: Duration = Duration::from_millis(2);
 const MAX_DIRECT_BATCHES: usize = 4;
 /// Time between attempts to open a device.
 const REOPEN_INTERVAL: Duration = Duration::from_millis(200);
+/// Room for what the chain adds to an entry.
+const LINK_BYTES: usize = 256;
+
 /// What the writer of a device reports to it, and the request to open the file again.
 #[derive(Default)]
 pub(super) struct WriterStatus {
@@ -292,7 +295,8 @@ impl Writer {
             self.failed_at = None;
         }
         let mut head = self.chain.head().clone();
-        let mut lines = String::new();
+        let mut lines =
+            String::with_capacity(entries.iter().map(|entry| entry.text.len() + LINK_BYTES).sum());
         for (n, entry) in entries.iter().enumerate() {
             self.chain.append_line(&mut lines, &entry.text, entry.log_index, opens && n == 0, &mut head);
         }

@@ -46,12 +46,16 @@ impl Salt {
 
     /// Returns `hmac-sha256:` and the keyed hash of a value, as it appears in audit entries.
     pub fn hash(&self, text: &str) -> String {
+        let mut out = String::with_capacity(76);
+        self.push_hash(&mut out, text);
+        out
+    }
+
+    fn push_hash(&self, out: &mut String, text: &str) {
         let mut mac = self.0.clone();
         mac.update(text.as_bytes());
-        let mut out = String::with_capacity(76);
         out.push_str("hmac-sha256:");
-        push_hex(&mut out, &mac.finalize().into_bytes());
-        out
+        push_hex(out, &mac.finalize().into_bytes());
     }
 }
 
@@ -139,7 +143,7 @@ impl JsonText {
             Value::Array(items) => self.items(items.iter(), Self::value),
             Value::Object(map) => self.braces(|out| {
                 for (name, value) in map {
-                    out.name(name);
+                    out.escaped_name(name);
                     out.value(value);
                 }
             }),
@@ -148,20 +152,41 @@ impl JsonText {
     }
 
     /// Appends the name of a field, after a comma unless the field is the first of its object.
-    fn name(&mut self, name: &str) {
-        if !self.0.is_empty() && !self.0.ends_with('{') {
-            self.0.push(',');
-        }
+    fn escaped_name(&mut self, name: &str) {
+        self.comma();
         self.string(name);
         self.0.push(':');
     }
 
-    fn field(&mut self, name: &str, text: &str) {
+    /// Like [`escaped_name`](Self::escaped_name), for a name of our own, which needs no escapes.
+    fn name(&mut self, name: &'static str) {
+        self.comma();
+        self.0.push('"');
+        self.0.push_str(name);
+        self.0.push_str("\":");
+    }
+
+    fn comma(&mut self) {
+        if !self.0.is_empty() && !self.0.ends_with('{') {
+            self.0.push(',');
+        }
+    }
+
+    fn metadata<'a>(&mut self, fields: impl Iterator<Item = (&'a String, &'a String)>) {
+        self.object("metadata", |out| {
+            for (name, value) in fields {
+                out.escaped_name(name);
+                out.string(value);
+            }
+        });
+    }
+
+    fn field(&mut self, name: &'static str, text: &str) {
         self.name(name);
         self.string(text);
     }
 
-    fn number(&mut self, name: &str, number: u64) {
+    fn number(&mut self, name: &'static str, number: u64) {
         self.name(name);
         self.display(number);
     }
@@ -170,7 +195,7 @@ impl JsonText {
         write!(self.0, "{what}").expect("writing to a String does not fail");
     }
 
-    fn strings(&mut self, name: &str, texts: &[String]) {
+    fn strings(&mut self, name: &'static str, texts: &[String]) {
         self.name(name);
         self.items(texts.iter(), |out, text| out.string(text));
     }
@@ -192,7 +217,7 @@ impl JsonText {
         self.0.push('}');
     }
 
-    fn object(&mut self, name: &str, write: impl FnOnce(&mut Self)) {
+    fn object(&mut self, name: &'static str, write: impl FnOnce(&mut Self)) {
         self.name(name);
         self.braces(write);
     }
@@ -219,7 +244,9 @@ impl EntryFormatter<'_> {
     }
 
     fn hashed(&self, out: &mut JsonText, text: &str) {
-        out.string(&self.salt.hash(text));
+        out.0.push('"');
+        self.salt.push_hash(&mut out.0, text);
+        out.0.push('"');
     }
 
     fn accessor(&self, out: &mut JsonText, text: &str) {
@@ -253,7 +280,7 @@ impl EntryFormatter<'_> {
     /// Fields with hashed values, except for those in `unhashed`.
     fn fields(&self, out: &mut JsonText, map: &Map<String, Value>, unhashed: &[String]) {
         for (name, value) in map {
-            out.name(name);
+            out.escaped_name(name);
             if unhashed.contains(name) { out.value(value) } else { self.value(out, value) }
         }
     }
@@ -297,7 +324,7 @@ impl EntryFormatter<'_> {
             out.field("entity_id", &record.entity_id);
         }
         if !record.meta.is_empty() {
-            out.object("metadata", |out| record.meta.iter().for_each(|(name, value)| out.field(name, value)));
+            out.metadata(record.meta.iter());
         }
         if identity_policies.is_empty() {
             out.strings("policies", &record.policies);
@@ -365,7 +392,7 @@ impl EntryFormatter<'_> {
         }
         out.object("headers", |out| {
             for ((name, hmac), value) in headers {
-                out.name(name);
+                out.escaped_name(name);
                 out.0.push('[');
                 if hmac && !self.config.log_raw {
                     self.text(out, value)
@@ -508,7 +535,7 @@ impl EntryFormatter<'_> {
         if let Some(data) = &logical.data {
             out.object("data", |out| {
                 for (name, value) in data {
-                    out.name(name);
+                    out.escaped_name(name);
                     match value {
                         Value::Array(list) if self.elides(name) => out.display(list.len()),
                         Value::Object(list) if self.elides(name) => out.display(list.len()),
@@ -550,7 +577,7 @@ impl EntryFormatter<'_> {
             out.strings("identity_policies", &auth.identity_policies);
         }
         if let Some(metadata) = &auth.metadata {
-            out.object("metadata", |out| metadata.iter().for_each(|(name, value)| out.field(name, value)));
+            out.metadata(metadata.iter());
         }
         if auth.num_uses > 0 {
             out.number("num_uses", auth.num_uses);
@@ -593,7 +620,7 @@ fn policy_results(out: &mut JsonText, context: &AuditContext) {
 }
 
 /// Describes a mount. Vault has different names for its version in requests and responses.
-fn mount_fields(out: &mut JsonText, mount: &MountEntry, version_name: &str) {
+fn mount_fields(out: &mut JsonText, mount: &MountEntry, version_name: &'static str) {
     out.field("mount_accessor", &mount.accessor);
     out.field("mount_class", if mount.is_auth() { "auth" } else { "secret" });
     out.field("mount_point", &mount.path);
