@@ -191,13 +191,17 @@ impl Barrier {
         Ok(sealed)
     }
 
-    /// Decrypts the name of a record or folder. `folder` is the storage key of the parent folder.
+    /// Decrypts names of records or folders. `folder` is the storage key of their parent folder.
     ///
     /// # Errors
-    /// [`PathError::NotAuthentic`] if it was encrypted for another folder or with another key, or
+    /// [`PathError::NotAuthentic`] if one was encrypted for another folder or with another key, or
     /// was changed.
-    pub fn open_segment(&self, folder: &[u8], sealed_segment: &[u8]) -> Result<String, PathError> {
-        self.paths.open_segment(folder, sealed_segment)
+    pub fn open_segments<'a>(
+        &self,
+        folder: &[u8],
+        sealed: impl Iterator<Item = &'a [u8]>,
+    ) -> Result<Vec<String>, PathError> {
+        self.paths.open_segments(folder, sealed)
     }
 
     /// Decrypts the storage key of a record or folder.

@@ -159,14 +159,18 @@ impl PathSealer {
     }
 
     /// Decrypts one segment of a path. `folder` is the storage key of the parent folder.
-    pub(super) fn open_segment(&self, folder: &[u8], sealed: &[u8]) -> Result<String, PathError> {
-        let (siv, text) = sealed.split_first_chunk::<SIV_LEN>().ok_or(PathError::Malformed)?;
-        let mut text = text.to_vec();
-        self.with_cipher(|cipher| {
-            cipher.decrypt_inout_detached([aad(folder)], text.as_mut_slice().into(), siv.into())
-        })
-        .map_err(|_| PathError::NotAuthentic)?;
-        String::from_utf8(text).map_err(|_| PathError::Malformed)
+    fn open_segment(&self, folder: &[u8], sealed: &[u8]) -> Result<String, PathError> {
+        self.with_cipher(|cipher| decrypt(cipher, &aad(folder), sealed))
+    }
+
+    /// Decrypts names in one folder. It sets the cipher up once, which costs more than a name.
+    pub(super) fn open_segments<'a>(
+        &self,
+        folder: &[u8],
+        sealed: impl Iterator<Item = &'a [u8]>,
+    ) -> Result<Vec<String>, PathError> {
+        let aad = aad(folder);
+        self.with_cipher(|cipher| sealed.map(|sealed| decrypt(cipher, &aad, sealed)).collect())
     }
 
     /// Calls `work` with the cipher, then overwrites the stack: `aes-siv` leaves copies of the AES
@@ -174,6 +178,15 @@ impl PathSealer {
     fn with_cipher<R>(&self, work: impl FnOnce(&mut Aes256Siv) -> R) -> R {
         crate::secret::wiping_stack::<STACK_BYTES, R>(|| work(&mut Aes256Siv::new(self.0.expose().into())))
     }
+}
+
+fn decrypt(cipher: &mut Aes256Siv, aad: &[u8], sealed: &[u8]) -> Result<String, PathError> {
+    let (siv, text) = sealed.split_first_chunk::<SIV_LEN>().ok_or(PathError::Malformed)?;
+    let mut text = text.to_vec();
+    cipher
+        .decrypt_inout_detached([aad], text.as_mut_slice().into(), siv.into())
+        .map_err(|_| PathError::NotAuthentic)?;
+    String::from_utf8(text).map_err(|_| PathError::Malformed)
 }
 
 fn aad(folder: &[u8]) -> Vec<u8> {

@@ -463,16 +463,8 @@ impl Transaction {
                 .state
                 .children(&folder, after.take(), LIST_PAGE)
                 .map_err(|error| storage_error(&error))?;
-            for child in &children {
-                let name = self
-                    .barrier
-                    .open_segment(folder.as_bytes(), &child.segment)
-                    .map_err(|error| ApiError::internal("opening a name", &error))?;
-                let entry = ListEntry { name, folder: child.folder };
-                if entry.key().gt(page.after.bytes()) {
-                    names.push(entry);
-                }
-            }
+            let opened = self.open_names(&folder, &children)?;
+            names.extend(opened.into_iter().filter(|entry| entry.key().gt(page.after.bytes())));
             read += children.len();
             if read > LONG_LISTING && self.listings != Listings::All {
                 self.listings = Listings::PermitNeeded;
@@ -610,14 +602,18 @@ impl Transaction {
         }
         let page = self.state.children(&folder, from, limit).map_err(|error| storage_error(&error))?;
         *after = page.last().cloned();
-        let opened = page.into_iter().map(|child| {
-            let name = self
-                .barrier
-                .open_segment(folder.as_bytes(), &child.segment)
-                .map_err(|error| ApiError::internal("opening a name", &error))?;
-            Ok(ListEntry { name, folder: child.folder })
-        });
-        opened.collect()
+        self.open_names(&folder, &page)
+    }
+
+    fn open_names(&self, folder: &FolderKey, children: &[Child]) -> Result<Vec<ListEntry>, ApiError> {
+        let names =
+            self.barrier.open_segments(folder.as_bytes(), children.iter().map(|child| &child.segment[..]));
+        let names = names.map_err(|error| ApiError::internal("opening a name", &error))?;
+        Ok(names
+            .into_iter()
+            .zip(children)
+            .map(|(name, child)| ListEntry { name, folder: child.folder })
+            .collect())
     }
 
     /// The barrier that encrypts the records of this transaction.
