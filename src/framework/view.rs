@@ -2,6 +2,8 @@
 
 use std::{borrow::Cow, sync::Arc};
 
+use keystead_storage::Child;
+
 use super::EngineRequest;
 use crate::{
     barrier::{MountId, RecordType},
@@ -141,7 +143,20 @@ impl<'a> MountView<'a> {
 
     /// Returns up to `limit` names in a folder, unsorted. The commit does not depend on them.
     pub fn some_names(&self, folder: &[&str], limit: usize) -> Result<Vec<ListEntry>, ApiError> {
-        self.txn.some_names(self.root, &full_path(&self.owner, folder), limit).map(without_tasks)
+        self.more_names(folder, &mut None, limit)
+    }
+
+    /// Like [`some_names`](Self::some_names), but continues at `cursor`, and advances it.
+    ///
+    /// The cursor is `None` at the start and after the end, and stays valid in later transactions.
+    /// Unlike [`list_page`](Self::list_page), a call costs the same in a folder of any size.
+    pub fn more_names(
+        &self,
+        folder: &[&str],
+        cursor: &mut Option<Child>,
+        limit: usize,
+    ) -> Result<Vec<ListEntry>, ApiError> {
+        self.txn.more_names(self.root, &full_path(&self.owner, folder), cursor, limit).map(without_tasks)
     }
 
     /// Returns the number of names in a folder. The commit does not depend on it.

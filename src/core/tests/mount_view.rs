@@ -164,6 +164,24 @@ async fn view_has_only_the_records_of_its_mount() {
 }
 
 #[tokio::test]
+async fn cursor_returns_each_name_once_across_transactions() {
+    let node = mounted_leader().await;
+    let names = ["a", "b", "c", "d", "e"];
+    commit(&node, "a", |view| names.iter().try_for_each(|name| view.put(&[name], &Count(1))));
+    schedule(&node, "later", 10);
+    let (mut cursor, mut seen) = (None, Vec::new());
+    loop {
+        let page = in_view(&node, "a", |view| view.more_names(&[], &mut cursor, 2)).0.unwrap();
+        seen.extend(page.into_iter().map(|entry| entry.name));
+        if cursor.is_none() || seen.len() > names.len() {
+            break;
+        }
+    }
+    seen.sort();
+    assert_eq!(seen, names);
+}
+
+#[tokio::test]
 async fn records_follow_the_feature_level_of_the_cluster() {
     let node = mounted_leader().await;
     let put = |age| {
