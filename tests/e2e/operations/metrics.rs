@@ -24,6 +24,23 @@ fn total(metrics: &str, name: &str) -> Option<f64> {
     values.map(|line| line.rsplit(' ').next()?.parse::<f64>().ok()).reduce(|a, b| Some(a? + b?)).flatten()
 }
 
+/// It counts no pages of the executable, whose size depends on the build.
+#[tokio::test]
+async fn empty_node_needs_little_memory() {
+    // Huge pages would make the result depend on the machine.
+    let builder = one_node().configure(|_, config| {
+        config.environment.push(("_RJEM_MALLOC_CONF".to_owned(), "thp:never".to_owned()));
+    });
+    let cluster = Box::pin(builder.ready()).await.unwrap();
+    let small = wait::until("less than 52 MiB", TIMEOUT, || async {
+        let status = std::fs::read_to_string(format!("/proc/{}/status", cluster.at(0).pid())).unwrap();
+        let mut words = status.split_whitespace().skip_while(|word| *word != "RssAnon:");
+        let kib: u64 = words.nth(1).unwrap().parse().unwrap();
+        if kib < 52 << 10 { Ok(()) } else { Err(format!("{kib} KiB")) }
+    });
+    small.await.unwrap();
+}
+
 #[tokio::test]
 async fn metrics_have_the_names_of_vault() {
     let cluster = started_with(String::new()).await;
