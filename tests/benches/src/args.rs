@@ -59,6 +59,9 @@ impl Args {
                 _ => args.names.push(word),
             }
         }
+        if args.vault.is_none() && args.names.iter().any(|name| name.starts_with("production")) {
+            return Err("the benchmark production compares with Vault: add --vault FILE".into());
+        }
         if args.window.is_zero() {
             args.window = if args.quick { Duration::from_secs(1) } else { Duration::from_secs(5) };
         }

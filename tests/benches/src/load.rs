@@ -34,7 +34,7 @@ const SETTLE: Duration = Duration::from_secs(10);
 /// The servers have finished their background work when they wrote nothing for this long.
 const QUIET: Duration = Duration::from_millis(600);
 /// Maximum size of a response in bytes.
-const ANSWER_LIMIT: usize = 64 << 10;
+const ANSWER_LIMIT: usize = 128 << 10;
 
 /// Address and TLS settings of the server under load, and the processes to measure.
 #[derive(Clone)]

@@ -22,6 +22,7 @@ mod jwt;
 mod kes;
 mod lifecycle;
 mod load;
+mod production;
 mod rates;
 mod report;
 mod requests;
@@ -63,6 +64,7 @@ fn main() -> Result<()> {
             if args.wants("vault/kv") {
                 Box::pin(vault::all(&args, vault, &mut report)).await?;
             }
+            Box::pin(production::all(&args, vault, &mut report)).await?;
             return Box::pin(transit::all(&args, &mut report)).await;
         }
         Box::pin(rates::all(&args, &mut report)).await?;

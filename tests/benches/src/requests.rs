@@ -61,15 +61,17 @@ impl Kind {
 
 /// Creates one KV request for each number in `keys`.
 pub fn for_keys(kind: Kind, keys: std::ops::Range<usize>, token: &str) -> Arc<Vec<Request>> {
-    Arc::new(keys.map(|key| for_key(kind, key, token)).collect())
+    Arc::new(keys.map(|key| for_key(kind, key, SECRET_BYTES, token)).collect())
 }
 
-fn for_key(kind: Kind, key: usize, token: &str) -> Request {
+/// Creates the KV request for a secret whose value has a length of `bytes`.
+pub fn for_key(kind: Kind, key: usize, bytes: usize, token: &str) -> Request {
     let path = format!("secret/data/bench/{key}");
     match kind {
-        Kind::Get => Request::new("GET", &path, Some(token), "", &format!("\"{}\"", secret(key))),
+        // Only the start of a long value is compared, because Vault sends it in chunks.
+        Kind::Get => Request::new("GET", &path, Some(token), "", &secret(key, bytes.min(SECRET_BYTES))),
         Kind::Put => {
-            let body = format!("{{\"data\":{{\"value\":\"{}\"}}}}", secret(key));
+            let body = format!("{{\"data\":{{\"value\":\"{}\"}}}}", secret(key, bytes));
             Request::new("PUT", &path, Some(token), &body, "\"version\":")
         }
     }
@@ -82,12 +84,13 @@ pub fn for_keys_with_response(
     token: &str,
     body: &[u8],
 ) -> Arc<Vec<Request>> {
-    let requests = keys.map(|key| Request { expected: body.to_vec(), ..for_key(kind, key, token) });
+    let requests =
+        keys.map(|key| Request { expected: body.to_vec(), ..for_key(kind, key, SECRET_BYTES, token) });
     Arc::new(requests.collect())
 }
 
 /// Returns a secret that does not compress. It depends only on the key.
-fn secret(key: usize) -> String {
+fn secret(key: usize, bytes: usize) -> String {
     let mut state = key as u64 ^ 0x9e37_79b9_7f4a_7c15;
     let letters = std::iter::repeat_with(|| {
         // xorshift64*: Marsaglia, "Xorshift RNGs", with Vigna's multiplier.
@@ -97,5 +100,5 @@ fn secret(key: usize) -> String {
         let drawn = state.wrapping_mul(0x2545_f491_4f6c_dd1d) >> 58;
         char::from(b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_"[drawn as usize])
     });
-    letters.take(SECRET_BYTES).collect()
+    letters.take(bytes).collect()
 }

@@ -22,7 +22,7 @@ use crate::{
 };
 
 /// The plaintext or message of every operation: 32 bytes, the size of a data key, and their base64.
-const INPUT: ([u8; 32], &str) = ([0; 32], "AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA=");
+pub const INPUT: ([u8; 32], &str) = ([0; 32], "AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA=");
 const CONNECTIONS: usize = 64;
 /// Number of measurements of each cluster, and of failovers.
 const TURNS: u32 = 3;

@@ -16,6 +16,8 @@ pub struct Usage {
     pub written: u64,
     /// Current resident memory in KiB.
     pub resident_kib: u64,
+    /// The part of the resident memory that is not a mapped file, in KiB.
+    pub anonymous_kib: u64,
     /// Maximum resident memory in KiB.
     pub peak_kib: u64,
 }
@@ -38,6 +40,7 @@ pub fn of_process(pid: u32) -> Result<Usage> {
         cpu: cpu(&format!("{place}/stat"))?,
         written: written(&place)?,
         resident_kib: field("status", "VmRSS:")?,
+        anonymous_kib: field("status", "RssAnon:")?,
         peak_kib: field("status", "VmHWM:")?,
     })
 }

@@ -85,7 +85,12 @@ async fn keystead(args: &Args, log_engine: &'static str) -> Result<Cluster> {
 
 /// Starts three nodes of Vault with KV v2 at `secret/`.
 pub async fn start_vault(program: &Path) -> Result<Cluster> {
-    let mut cluster = Builder::new(program, 3).prepare().await?;
+    start_vault_from(Builder::new(program, 3)).await
+}
+
+/// Like [`start_vault`], with the settings of `builder`.
+pub async fn start_vault_from(builder: Builder) -> Result<Cluster> {
+    let mut cluster = builder.prepare().await?;
     for at in 0..3 {
         std::fs::create_dir_all(cluster.at(at).data_dir())?;
         cluster.at(at).start().await?;
