@@ -205,7 +205,7 @@ fn summary(
         p99: at(99),
         generator_cpu: each(own),
         cpu: pairs().map(|(before, after)| each(after.cpu - before.cpu)).collect(),
-        written: pairs().map(|(a, b)| (b.written - a.written) as f64 / requests as f64).collect(),
+        written: pairs().map(|(a, b)| b.written.saturating_sub(a.written) as f64 / requests as f64).collect(),
         resident_kib: after.iter().map(|usage| usage.resident_kib).collect(),
         others: 0.0,
     }
@@ -220,7 +220,7 @@ async fn settled(pids: &[u32]) -> Result<Vec<Usage>> {
         tokio::time::sleep(QUIET).await;
         let now = usage::of_processes(pids)?;
         // A leader always writes a little.
-        if written(&now) - written(&last) < 100_000 {
+        if written(&now).abs_diff(written(&last)) < 100_000 {
             return Ok(now);
         }
         last = now;
