@@ -400,6 +400,7 @@ async fn start(config: ReplicaConfig, requests: runtime::Handle) -> Result<Repli
         contact: contact.clone(),
         requests,
         connections: connections.clone(),
+        forwarded_memory_kib: Arc::new(tokio::sync::Semaphore::new(CALL_MEMORY_KIB)),
         memory_kib: Arc::new(tokio::sync::Semaphore::new(CALL_MEMORY_KIB)),
         snapshots: SnapshotReceiver::new(view.raft.clone(), state.clone()),
     });

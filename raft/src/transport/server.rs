@@ -68,11 +68,15 @@ const MAX_CONNECTIONS: usize = 512;
 const MAX_CONNECTIONS_PER_ADDRESS: usize = 256;
 /// Maximum number of concurrent calls per connection. Further frames are not read.
 const CALLS_PER_CONNECTION: usize = 256;
+/// The same for forwarded requests. Logins can wait for a dead server, so this is as many requests as
+/// a listener of the standby admits. The vault then limits them for each mount and each client.
+const FORWARDED_PER_CONNECTION: usize = 8_192;
 /// Maximum number of queued append requests per stream.
 const APPENDS_PER_STREAM: usize = 64;
 /// Maximum number of append streams per connection.
 const STREAMS_PER_CONNECTION: usize = 8;
 /// Maximum memory for calls in progress on all connections of the cluster port, in KiB.
+/// Forwarded requests have the same amount for themselves, so that they delay no heartbeat.
 pub(crate) const CALL_MEMORY_KIB: usize = 256 << 10;
 
 /// Server of the cluster port: accepts connections of other nodes and answers their messages.
@@ -97,6 +101,8 @@ pub(crate) struct Server {
     pub connections: Arc<Connections>,
     /// Limits the memory for calls in progress, in KiB.
     pub memory_kib: Arc<Semaphore>,
+    /// Limits the memory for forwarded requests in progress, in KiB.
+    pub forwarded_memory_kib: Arc<Semaphore>,
     /// Receives snapshots.
     pub snapshots: SnapshotReceiver,
 }
@@ -286,6 +292,7 @@ impl Server {
     ) -> io::Result<()> {
         let channel_limit = caller.hello.channel.limit();
         let calls = Arc::new(Semaphore::new(CALLS_PER_CONNECTION));
+        let forwarded = Arc::new(Semaphore::new(FORWARDED_PER_CONNECTION));
         let mut streams: HashMap<u64, mpsc::Sender<AppendEntriesRequest<TypeConfig>>> = HashMap::new();
         loop {
             // Large frames are accepted only from a peer that holds the root key.
@@ -297,8 +304,17 @@ impl Server {
             self.view.peers.record_frame(caller.hello.raft_id, NodeStatus::from_flags(frame.flags));
             match frame.kind {
                 Kind::Call => {
+                    let is_forwarded = frame.payload.first() == Some(&(Method::Forward as u8))
+                        && caller.has_proved_root_key.load(Ordering::Acquire);
+                    let (calls, memory_kib) = match is_forwarded {
+                        true => (&forwarded, &self.forwarded_memory_kib),
+                        false => (&calls, &self.memory_kib),
+                    };
+                    // No further frame of the connection is read while a call waits here.
                     let permit = calls.clone().acquire_owned().await.map_err(io::Error::other)?;
-                    let memory = self.reserve_memory(frame.payload.len()).await?;
+                    let kib = u32::try_from(frame.payload.len() / 1024 + 1).unwrap_or(u32::MAX);
+                    let memory =
+                        memory_kib.clone().acquire_many_owned(kib).await.map_err(io::Error::other)?;
                     let answer =
                         self.clone().answer(caller.clone(), frame, outgoing.clone(), (permit, memory));
                     tokio::spawn(answer);
@@ -416,12 +432,6 @@ impl Server {
         };
         drop(outgoing.send(Frame { kind, flags: 0, stream, payload }).await);
         drop(permits);
-    }
-
-    /// Waits for the memory of a call. No further frame of the connection is read meanwhile.
-    async fn reserve_memory(&self, bytes: usize) -> io::Result<OwnedSemaphorePermit> {
-        let kib = u32::try_from(bytes / 1024 + 1).unwrap_or(u32::MAX);
-        self.memory_kib.clone().acquire_many_owned(kib).await.map_err(io::Error::other)
     }
 
     async fn call(&self, caller: &Caller, mut payload: Bytes) -> Result<Bytes, String> {

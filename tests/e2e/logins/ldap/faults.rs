@@ -7,6 +7,7 @@ use serde_json::json;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream},
+    task::JoinSet,
 };
 
 use super::{Slapd, configure, enable, login, post, single_node, try_login, write};
@@ -55,6 +56,33 @@ async fn hostile_directory_only_fails_the_login() {
         let is_logged = |line: &str| line.contains(&address.to_string()) && line.contains(reason);
         assert!(log.lines().any(is_logged) && !log.contains("panicked"), "{reason}: {log}");
     }
+}
+
+#[tokio::test]
+async fn waiting_logins_do_not_stop_the_writes_of_a_standby() {
+    let cluster = ready_cluster().await;
+    let standby = cluster.at((cluster.leader().await.unwrap() + 1) % 3);
+    let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let config = json!({ "url": format!("ldap://{}", silent.local_addr().unwrap()) });
+    for mount in 0..10 {
+        write(standby, &format!("sys/auth/{mount}"), json!({ "type": "ldap" })).await;
+        write(standby, &format!("auth/{mount}/config"), config.clone()).await;
+    }
+    let (mut logins, mut accepted) = (JoinSet::new(), Vec::new());
+    // A connection between nodes has 256 slots for its other calls. A mount has 32 connections.
+    for number in 0..270 {
+        let client = standby.client().without_token().with_timeout(Duration::from_secs(60));
+        let (path, body) = (format!("auth/{}/login/u{number}", number % 10), json!({ "password": "p" }));
+        logins.spawn(
+            async move { client.call("POST", &path, Some(&body)).await.map(|response| response.text()) },
+        );
+        tokio::select! {
+            ended = logins.join_next() => panic!("login {number} has waited for another one: {ended:?}"),
+            connection = silent.accept() => accepted.push(connection.unwrap()),
+        }
+    }
+    standby.put("app", &json!({ "a": "b" })).await.unwrap();
+    assert!(logins.try_join_next().is_none(), "the write has waited for a login");
 }
 
 #[tokio::test]
