@@ -35,6 +35,7 @@ test("an operator watches the cluster lose its nodes", async ({ cluster, page })
 
   await test.step("the leader steps down if its name is typed", async () => {
     await logInWithToken(page, cluster.url, cluster.rootToken);
+    await page.goto(`${cluster.url}/ui/cluster`);
     await confirm(page, "Make the leader step down", "vault-9");
     await expect(alert(page)).toContainText("Nothing was done");
     const old = await cluster.leader();

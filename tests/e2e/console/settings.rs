@@ -56,10 +56,10 @@ async fn records(cluster: &Cluster) -> Value {
         ["auth/jwt/config", { "jwt_validation_pubkeys": [pem], "bound_issuer": "a" }, { "default_role": "b" }],
         ["auth/jwt/role/a", {
             "role_type": "jwt", "user_claim": "sub", "bound_claims_type": "glob", "bound_claims": { "a": "b*" },
-            "bound_audiences": "a", "user_claim_json_pointer": true, "clock_skew_leeway": 5, "max_age": 60,
+            "bound_audiences": "a", "user_claim_json_pointer": true, "clock_skew_leeway": 5,
         }, uses],
         ["auth/jwt/role/b", {
-            "user_claim": "sub", "allowed_redirect_uris": "https://a.example", "callback_mode": "direct",
+            "user_claim": "sub", "allowed_redirect_uris": "https://a.example", "callback_mode": "device", "max_age": 60,
         }, uses],
         ["auth/kubernetes/config", {
             "kubernetes_host": "https://a.example", "kubernetes_ca_cert": pem, "disable_local_ca_jwt": true,
