@@ -3,7 +3,7 @@ import { execFileSync } from "node:child_process";
 import fs from "node:fs";
 import {
   alert, answer, button, confirm, enter, enterPassword, expect, fill, follow, heading, inspect, logInWithToken, main,
-  submit, test,
+  open, submit, test,
 } from "./fixtures.js";
 import { DEADLINE_MS, until } from "./servers.js";
 
@@ -72,6 +72,9 @@ test("a team sets up a vault in the console, and its application gets a secret",
     await expect(main(page)).toContainText("The setup is complete");
     expect((await cluster.request("GET", "sys/mounts")).status).toBe(403);
     cluster.rootToken = "";
+    await page.goto(`${cluster.url}/ui/access/leases/auth/userpass/login/ana/`);
+    await open(main(page).getByRole("listitem").getByRole("link"));
+    await expect(main(page)).toContainText("Renewable");
   });
 
   await test.step("a secret, a policy and a role", async () => {

@@ -122,7 +122,7 @@ async fn create(request: &PageRequest) -> PageResult {
     }
     let parents = vec![Link::new("Access", "/ui/access"), Link::new("Tokens", TOKENS)];
     let mut page = FormPage::new(request, parents, "New token", form, "Create");
-    page.note = "In the console, a token needs `policies`. It does not get yours by default.";
+    page.note = "Unlike the API, this form needs `policies`. With `no_parent`, the token stays valid after you log out.";
     if !request.is_post() {
         return page.show(None);
     }
@@ -158,8 +158,9 @@ struct LeasesPage<'a> {
     request: &'a PageRequest,
     /// The id of a lease, or a folder. That is empty or ends with a slash.
     path: &'a str,
+    is_folder: bool,
     listing: Listing,
-    /// `null` for a folder.
+    /// `null` for a folder, and if the user may not look the lease up.
     lease: SecretJson,
 }
 
@@ -213,7 +214,11 @@ pub(super) async fn leases(request: Arc<PageRequest>) -> PageResult {
             Err(ApiError::Forbidden(_)) if path.is_empty() => (Listing::of("auth/"), SecretJson::default()),
             listing => (listing?, SecretJson::default()),
         },
-        false => (Listing::default(), request.write("sys/leases/lookup", json!({ "lease_id": path })).await?),
+        false => match request.write("sys/leases/lookup", json!({ "lease_id": path })).await {
+            // Without `sudo` there, the lease of another token seems not to exist.
+            Err(ApiError::Invalid(_) | ApiError::Forbidden(_)) => Default::default(),
+            lease => (Listing::default(), lease?),
+        },
     };
-    request.show_with(error, "Leases", &LeasesPage { request, path: &path, listing, lease })
+    request.show_with(error, "Leases", &LeasesPage { request, path: &path, is_folder, listing, lease })
 }

@@ -25,6 +25,17 @@ const POLICY: &str = r#"# Administrators may do everything.
 path "*" {
   capabilities = ["create", "read", "update", "patch", "delete", "list", "sudo"]
 }
+
+# The policy "default" has rules for these paths, which would hide the rule above.
+path "sys/leases/lookup" {
+  capabilities = ["update", "list", "sudo"]
+}
+path "identity/entity/id/{{identity.entity.id}}" {
+  capabilities = ["read", "update"]
+}
+path "identity/entity/name/{{identity.entity.name}}" {
+  capabilities = ["read", "update"]
+}
 "#;
 const USERS: &str = "auth/userpass/users";
 const MIN_PASSWORD_CHARS: usize = 12;
