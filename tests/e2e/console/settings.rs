@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 use keystead_chaos::{Cluster, Response};
 use serde_json::{Value, json};
 
-use super::{Browser, api, assert_page, hidden_field, token_with, with_console};
+use super::{Browser, api, assert_page, hidden_field, token_with, wait_for_page, with_console};
 use crate::common::one_node;
 
 const PAGES: &str = "/ui/settings/path/";
@@ -207,4 +207,22 @@ async fn administration_needs_the_csrf_token_and_the_rights() {
     }
     assert_eq!(read(&cluster, "secret/config").await["max_versions"], 0);
     assert_eq!(read(&cluster, "sys/audit").await, json!({}));
+}
+
+#[tokio::test]
+async fn the_checklist_shows_a_failing_schedule() {
+    let backups = tempfile::tempdir().unwrap();
+    let line = format!("snapshot_directory = \"{}\"", backups.path().display());
+    let builder = one_node().configure(move |_, config| config.storage_lines.push(line.clone()));
+    let cluster = with_console(builder).ready().await.unwrap();
+    std::fs::write(backups.path().join("bad"), "no directory").unwrap();
+    for name in ["bad", "good"] {
+        let schedule =
+            json!({ "storage_type": "local", "interval": "1h", "path_prefix": backups.path().join(name) });
+        api(&cluster, "PUT", &format!("sys/storage/raft/snapshot-auto/config/{name}"), schedule).await;
+    }
+    let root = Browser::logged_in(cluster.at(0), &cluster.keys().root_token).await;
+    let page = wait_for_page(&root, "/ui/settings", "has stored a snapshot").await;
+    assert_page(&page, 200, "has failed, or has not run yet");
+    assert_page(&page, 200, "1 of 5 steps");
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use askama::Template;
 use serde_json::{Value, json};
 
-use super::records;
+use super::{records, snapshots};
 use crate::{
     api::console::{
         endpoints::SCHEDULES,
@@ -49,9 +49,8 @@ struct Progress {
     engine: Option<String>,
     administrator: Option<String>,
     audit_device: Option<String>,
-    schedule: Option<String>,
-    /// Whether a scheduled snapshot has succeeded.
-    has_snapshot: bool,
+    /// The names of the schedules, and whether the latest snapshot of each has succeeded.
+    schedules: Vec<(String, bool)>,
     /// The leases of the root tokens, below [`ROOT_LEASES`].
     root_leases: Vec<String>,
     /// Whether the user is an administrator who has logged in with an auth method.
@@ -62,13 +61,17 @@ impl Progress {
     async fn read(request: &PageRequest) -> Result<Self, ApiError> {
         let (engine, own_name) = (first_engine(request).await?, logged_in_administrator(request).await?);
         let devices = request.read("sys/audit").await?;
+        let works = |status: &Value| {
+            status.number("consecutive_errors") == 0 && !status.text("last_snapshot_url").is_empty()
+        };
+        let schedules = snapshots::schedules(request).await?.into_iter();
+        let schedules = schedules.map(|(name, status)| (name, works(&status))).collect();
         Ok(Self {
             engine,
             is_administrator: own_name.is_some(),
             administrator: if own_name.is_some() { own_name } else { first_administrator(request).await? },
             audit_device: devices.as_object().and_then(|devices| devices.keys().next().cloned()),
-            schedule: request.first_names(SCHEDULES).await?.into_iter().next(),
-            has_snapshot: request.seal_status().await?.last_scheduled_snapshot.is_some(),
+            schedules,
             root_leases: request.first_names(&format!("sys/leases/lookup/{ROOT_LEASES}")).await?,
         })
     }
@@ -78,7 +81,7 @@ impl Progress {
             self.engine.is_some(),
             self.administrator.is_some(),
             self.audit_device.is_some(),
-            self.schedule.is_some() && self.has_snapshot,
+            !self.schedules.is_empty() && self.schedules.iter().all(|(_, works)| *works),
             self.root_leases.is_empty(),
         ]
     }

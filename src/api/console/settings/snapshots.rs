@@ -39,13 +39,18 @@ impl SchedulesPage<'_> {
 
 /// Shows the schedules with their latest results.
 pub(in crate::api::console) async fn show(request: Arc<PageRequest>) -> PageResult {
-    let names = unless_denied(request.first_names(SCHEDULES).await)?;
+    let schedules = unless_denied(schedules(&request).await)?;
+    request.show("Snapshots", &SchedulesPage { request: &request, schedules })
+}
+
+/// Returns the name and the status of each schedule. The status is `null` if the user may not read it.
+pub(super) async fn schedules(request: &PageRequest) -> Result<Vec<(String, SecretJson)>, ApiError> {
     let mut schedules = Vec::new();
-    for name in names.iter().flatten() {
+    for name in request.first_names(SCHEDULES).await? {
         let status = request.read_if_exists(&format!("sys/storage/raft/snapshot-auto/status/{name}")).await;
-        schedules.push((name.clone(), unless_denied(status)?.flatten().unwrap_or_default()));
+        schedules.push((name, unless_denied(status)?.flatten().unwrap_or_default()));
     }
-    request.show("Snapshots", &SchedulesPage { request: &request, schedules: names.map(|_| schedules) })
+    Ok(schedules)
 }
 
 #[derive(Template)]
