@@ -220,6 +220,18 @@ impl PageRequest {
         }
     }
 
+    /// Refuses a deletion if `depends_on_it` is true for the user's own token.
+    ///
+    /// The last administrator could not undo it, because unseal keys alone create no root token.
+    pub async fn check_own_login(&self, depends_on_it: impl Fn(&Value) -> bool) -> Result<(), ApiError> {
+        match unless_denied(self.read("auth/token/lookup-self").await)? {
+            Some(token) if depends_on_it(&token) => Err(ApiError::invalid(
+                "Nothing was done, because your own login depends on this. Use another login, or the command line.",
+            )),
+            _ => Ok(()),
+        }
+    }
+
     /// Returns the field `password`, if the user has typed the same into the field `repeated`.
     pub fn new_password(&self) -> Result<&str, ApiError> {
         match self.field("password") {

@@ -82,6 +82,11 @@ impl Editor<'_> {
 
     async fn delete(&self) -> Result<String, ApiError> {
         self.request.check_confirmation(self.name)?;
+        let name = self.name.trim().to_lowercase();
+        let has_it = |token: &Value| {
+            ["policies", "identity_policies"].iter().any(|list| token.texts(list).contains(&name.as_str()))
+        };
+        self.request.check_own_login(has_it).await?;
         self.request.call(Delete, &format!("{FOLDER}/{}", self.name), json!({})).await?;
         Ok("/ui/access?done=deleted".to_owned())
     }

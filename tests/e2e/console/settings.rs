@@ -226,3 +226,23 @@ async fn the_checklist_shows_a_failing_schedule() {
     assert_page(&page, 200, "has failed, or has not run yet");
     assert_page(&page, 200, "1 of 5 steps");
 }
+
+#[tokio::test]
+async fn an_administrator_cannot_delete_the_own_login() {
+    let (cluster, mut root) = start().await;
+    let form = [("action", "administrator"), ("username", "ana"), ("password", SECRET), ("repeated", SECRET)];
+    root.post("/ui/settings", &form).await;
+    let login = api(&cluster, "PUT", "auth/userpass/login/ana", json!({ "password": SECRET })).await;
+    let mut ana = Browser::logged_in(cluster.at(0), login["auth"]["client_token"].as_str().unwrap()).await;
+    let objects = [
+        ("/ui/access/policy?name=admin", "admin"),
+        ("/ui/settings/path/auth/userpass/users/ana", "ana"),
+        ("/ui/settings/path/auth/userpass/", "userpass"),
+    ];
+    for (url, name) in objects {
+        assert_page(&ana.post(url, &[("action", "delete"), ("confirm", name)]).await, 400, "your own login");
+    }
+    for (url, name) in objects {
+        assert_eq!(root.post(url, &[("action", "delete"), ("confirm", name)]).await.status, 303, "{url}");
+    }
+}

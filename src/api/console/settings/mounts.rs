@@ -194,6 +194,9 @@ async fn enable(request: &PageRequest, table: Table) -> PageResult {
 
 async fn disable(request: &PageRequest, table: Table, name: &str) -> PageResult {
     request.check_confirmation(name)?;
+    if table == AUTH_TABLE {
+        request.check_own_login(|token| token.text("path").starts_with(&format!("auth/{name}/"))).await?;
+    }
     request.call(Delete, &format!("{}/{name}", table.api_path), json!({})).await?;
     finish(request, &Value::Null, table.page, "disabled")
 }
@@ -233,7 +236,7 @@ pub(super) async fn handle_mount(request: &PageRequest, mount: &Mount) -> PageRe
     let may_disable = request.capabilities(&[&api_path]).await?.is_granted_or_unknown("delete", &api_path);
     let effect = match table {
         AUTH_TABLE => {
-            "All its tokens are revoked at once, perhaps also yours. `keystead auth restore` brings its users and roles back"
+            "All its tokens are revoked at once. `keystead auth restore` brings its users and roles back"
         }
         _ => "Clients lose all its secrets and keys at once. `keystead secrets restore` brings them back",
     };

@@ -229,7 +229,11 @@ impl Page<'_> {
         page.button = page.button.filter(|_| may("update") || (record.is_null() && may("create")));
         page.links = self.actions();
         if list.is_some() && self.mount.endpoint(self.pattern, Delete).is_some() && may("delete") {
-            let effect = format!("This deletes {path}. It cannot be undone.");
+            let mut effect = format!("This deletes {path}. It cannot be undone.");
+            if path.starts_with("auth/") {
+                effect += " Tokens of earlier logins stay valid: revoke them under Access, Leases. Entities stay, \
+                           too, so a new user with this name would get the same groups.";
+            }
             page.deletion = Some(Confirmation { label: "Delete".to_owned(), name: name.to_owned(), effect });
         }
         if !request.is_post() {
@@ -238,6 +242,8 @@ impl Page<'_> {
         let done = async {
             if let Some(list) = list.filter(|_| request.field("action") == "delete") {
                 request.check_confirmation(name)?;
+                let login = format!("{}login/{name}", self.mount.path);
+                request.check_own_login(|token| token.text("path").eq_ignore_ascii_case(&login)).await?;
                 request.call(Delete, path, json!({})).await?;
                 return finish(request, &Value::Null, &link(self.mount, list).url, "deleted");
             }
