@@ -106,6 +106,20 @@ test("a group gives its policies to the alias of a member", async ({ ana, vault 
   await ana.getByLabel("Name of an entity").fill("Eve");
   await submit(ana, "Remove");
   expect(await policies()).not.toContain("payments");
+
+  // The entity of a login has a generated name.
+  const enterUser = async () => {
+    await ana.getByLabel("Kind of name").selectOption("user of userpass/");
+    await enter(ana.getByLabel("Name of an entity"), "fay");
+  };
+  await enterUser();
+  await expect(alert(ana)).toContainText("A user gets an entity at the first login");
+  for (const path of ["users", "login"]) await vault.write(`auth/userpass/${path}/fay`, { password: "fay-password" });
+  await enterUser();
+  await ana.goto("/ui/access/entities");
+  await expect(main(ana)).toContainText("(fay at auth/userpass/)");
+  await enterUser();
+  await expect(link(ana, "finance")).toBeVisible();
 });
 
 test("a token is created, found and revoked", async ({ ana, vault }) => {

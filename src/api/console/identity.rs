@@ -8,8 +8,8 @@ use serde_json::{Value, json};
 use super::{
     form::finish,
     format::{JsonFields as _, Link, encode_parameter},
-    page::PageResult,
-    page_request::{Listing, PageRequest, unless_denied},
+    page::{PageResult, redirect},
+    page_request::{Listing, PageRequest, SecretJson, unless_denied},
     policies,
     settings::records,
 };
@@ -45,6 +45,8 @@ struct ListPage<'a> {
     request: &'a PageRequest,
     kind: Kind,
     listing: Listing,
+    links: Vec<Link>,
+    methods: Vec<(&'a str, &'a str)>,
 }
 
 #[derive(Template)]
@@ -55,7 +57,7 @@ struct DetailsPage<'a> {
     record: &'a Value,
     relations: Vec<Relation>,
     may_write: bool,
-    /// The accessors and paths of the auth methods at which the user can add an alias.
+    /// The accessors and paths of the auth methods that have aliases.
     methods: Vec<(&'a str, &'a str)>,
 }
 
@@ -100,9 +102,11 @@ pub(super) async fn groups(request: Arc<PageRequest>) -> PageResult {
 
 async fn show(request: &PageRequest, kind: Kind) -> PageResult {
     let folder = format!("identity/{}", kind.singular);
+    let mounts = unless_denied(request.read("sys/auth").await)?.unwrap_or_default();
+    let methods = mounts.as_object().into_iter().flatten().filter(|(_, mount)| mount.text("type") != "token");
+    let methods = methods.map(|(path, mount)| (mount.text("accessor"), path.as_str())).collect();
     let Some(by) = ["id", "name"].into_iter().find(|by| !request.query(by).is_empty()) else {
-        let listing = request.list(&format!("{folder}/name")).await?;
-        return request.show(kind.title, &ListPage { request, kind, listing });
+        return list(request, kind, methods).await;
     };
     let record = request.read(&format!("{folder}/{by}/{}", request.query(by))).await?;
     let (path, mut error) = (format!("{folder}/id/{}", record.text("id")), None);
@@ -120,27 +124,69 @@ async fn show(request: &PageRequest, kind: Kind) -> PageResult {
     for (field, title, kind) in RELATIONS {
         let (ids, mut links) = (record.texts(field), Vec::new());
         for id in ids.iter().take(MAX_LINKS) {
-            let linked = match request.read(&format!("identity/{}/id/{id}", kind.singular)).await {
-                Err(ApiError::NotFound) => None,
-                linked => unless_denied(linked)?,
-            };
-            let text = linked.map_or_else(|| (*id).to_owned(), |linked| linked.text("name").to_owned());
-            links.push(Link { text, url: format!("{}?id={}", kind.page, encode_parameter(id)) });
+            links.push(link(request, kind, "id", id).await?);
         }
         if !links.is_empty() {
             relations.push(Relation { title, others: ids.len() - links.len(), links });
         }
     }
     let may_write = request.capabilities(&[&path]).await?.is_granted_or_unknown("update", &path);
-    let mut mounts = None;
-    if may_write && record.text("type") != "internal" {
-        mounts = unless_denied(request.read("sys/auth").await)?;
-    }
-    let methods = mounts.iter().filter_map(|mounts| mounts.as_object()).flatten();
-    let methods = methods.filter(|(_, mount)| mount.text("type") != "token");
-    let methods = methods.map(|(path, mount)| (mount.text("accessor"), path.as_str())).collect();
     let page = DetailsPage { request, kind, record: &record, relations, may_write, methods };
     request.show_with(error, record.text("name"), &page)
+}
+
+/// Shows the list, or opens the entity that the form names.
+async fn list(request: &PageRequest, kind: Kind, methods: Vec<(&str, &str)>) -> PageResult {
+    let mut error = None;
+    if request.is_post() {
+        match find_entity(request).await {
+            Ok(entity) => {
+                return redirect(&format!("{}?id={}", ENTITIES.page, encode_parameter(entity.text("id"))));
+            }
+            Err(failure) => error = Some(failure),
+        }
+    }
+    let (listing, mut links) = (request.list(&format!("identity/{}/name", kind.singular)).await?, Vec::new());
+    for name in &listing.names {
+        links.push(link(request, kind, "name", name).await?);
+    }
+    request.show_with(error, kind.title, &ListPage { request, kind, listing, links, methods })
+}
+
+/// Returns the link to an entity or group, `by` its id or its name. A generated name gets its first alias.
+async fn link(request: &PageRequest, kind: Kind, by: &str, key: &str) -> Result<Link, ApiError> {
+    let (mut text, is_generated) = (key.to_owned(), |name: &str| name.starts_with("entity_"));
+    if by == "id" || is_generated(key) {
+        let record = request.read_if_exists(&format!("identity/{}/{by}/{key}", kind.singular)).await;
+        if let Some(record) = unless_denied(record)?.flatten() {
+            text = match (record.text("name"), record.items("aliases").first()) {
+                (name, Some(alias)) if is_generated(name) => {
+                    format!("{name} ({} at {})", alias.text("name"), alias.text("mount_path"))
+                }
+                (name, _) => name.to_owned(),
+            };
+        }
+    }
+    Ok(Link { text, url: format!("{}?{by}={}", kind.page, encode_parameter(key)) })
+}
+
+/// Returns the entity that the form names: by its own name, or by its name at an auth method.
+async fn find_entity(request: &PageRequest) -> Result<SecretJson, ApiError> {
+    let name = request.field("member").trim();
+    let entity = match request.field("mount_accessor") {
+        "" => request.read_if_exists(&format!("identity/entity/name/{name}")).await?.unwrap_or_default(),
+        accessor => {
+            let alias = json!({ "alias_name": name, "alias_mount_accessor": accessor });
+            request.write("identity/lookup/entity", alias).await?
+        }
+    };
+    if entity.text("id").is_empty() {
+        return Err(ApiError::invalid(
+            "No entity was found. For a username, choose its auth method. A user gets an entity at the first \
+             login. Before that, create one under \"Entities\", and add the username as its alias.",
+        ));
+    }
+    Ok(entity)
 }
 
 /// Adds the entity that the form names to the group at `path`, or removes it.
@@ -150,10 +196,7 @@ async fn change_members(
     group: &Value,
     adds: bool,
 ) -> Result<(), ApiError> {
-    let entity =
-        request.read_if_exists(&format!("identity/entity/name/{}", request.field("member").trim())).await?;
-    let entity =
-        entity.ok_or_else(|| ApiError::invalid("No entity has this name. \"Entities\" lists the names."))?;
+    let entity = find_entity(request).await?;
     let mut members = group.texts("member_entity_ids");
     if !adds && !members.contains(&entity.text("id")) {
         return Err(ApiError::invalid("This entity is no direct member of the group."));
