@@ -172,6 +172,10 @@ async fn scheduled_snapshots_go_to_an_s3_store() {
     let local = json!({ "storage_type": "local", "path_prefix": "/tmp/x", "interval": "1s" });
     let refused = node.call("POST", &format!("{CONFIG}/local"), Some(&local)).await.unwrap();
     assert!(refused.status == 400 && refused.errors().contains("snapshot_directory"), "{}", refused.text());
+    let plain =
+        json!({ "storage_type": "aws-s3", "interval": "1s", "aws_s3_endpoint": "http://127.0.0.1:1" });
+    let refused = node.call("POST", &format!("{CONFIG}/plain"), Some(&plain)).await.unwrap();
+    assert!(refused.status == 400 && refused.errors().contains("aws_s3_disable_tls"), "{}", refused.text());
     // Write enough data for an upload in several parts.
     for n in 0..40 {
         node.put(&format!("large/{n}"), &json!({ "value": "x".repeat(300 << 10) })).await.unwrap();

@@ -369,6 +369,11 @@ impl S3 {
             }
         }
         self.disable_tls = fields.aws_s3_disable_tls.unwrap_or(self.disable_tls);
+        if self.endpoint.starts_with("http://") && !self.disable_tls {
+            return Err(ApiError::invalid(
+                "aws_s3_endpoint begins with http://; use https://, or set aws_s3_disable_tls=true",
+            ));
+        }
         self.force_path_style = fields.aws_s3_force_path_style.unwrap_or(self.force_path_style);
         for (unknown, sent) in [
             ("aws_s3_enable_kms", fields.aws_s3_enable_kms),
