@@ -131,6 +131,9 @@ pub(super) async fn submit(request: Arc<PageRequest>) -> PageResult {
                  a user is locked out for a while."
             ))
         }
+        Err(ApiError::Invalid(text)) if text == "invalid username or password" => ApiError::invalid(format!(
+            "{text}. After several failed logins, a user is locked out for a while."
+        )),
         Err(error) => error,
     };
     show_form(&request, method, next, Some(error)).await

@@ -19,7 +19,14 @@ use crate::{
 
 const FOLDER: &str = "sys/policies/acl";
 const CAPABILITIES: [&str; 7] = ["read", "list", "create", "update", "patch", "delete", "sudo"];
-const EXAMPLE: &str = "path \"secret/data/app/*\" {\n  capabilities = [\"read\"]\n}\n";
+const EXAMPLE: &str = r#"path "secret/data/app" {
+  capabilities = ["read"]
+}
+
+path "secret/data/app/*" {
+  capabilities = ["read"]
+}
+"#;
 
 /// Returns the address of a policy's page.
 pub(super) fn url(name: &str) -> String {
