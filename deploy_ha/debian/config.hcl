@@ -1,10 +1,13 @@
-# Configuration of this server. All settings of HashiCorp Vault's configuration files work here.
+# Configuration of this server. /usr/share/doc/keystead/configuration.md lists all keys.
 #
 #   runuser -u keystead -- keystead operator diagnose -config=/etc/keystead/config.hcl    # checks this file
 #   systemctl enable --now keystead                                                       # starts the server
 
 storage "raft" {
   path = "/var/lib/keystead"
+
+  # Scheduled snapshots can be stored here. Copy them off this server.
+  snapshot_directory = "/var/lib/keystead/backups"
 
   # In a cluster, each server has a name of its own, and the addresses of the others.
   #node_id = "n1"
