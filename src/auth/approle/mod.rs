@@ -171,8 +171,10 @@ fn login(request: &EngineRequest<'_>, fields: LoginFields, view: &mut MountView)
     let mut token = role.token.token_request(&role.name, request);
     if role.bind_secret_id {
         let secret = fields.secret_id.as_ref().map_or("", |secret| secret.expose().trim());
-        let secret_id =
-            check_secret_id(&role, secret, request, view).map_err(|error| logged("secret_id", error))?;
+        let secret_id = check_secret_id(&role, secret, request, view).map_err(|error| {
+            let is_locked = error == ApiError::unauthenticated();
+            logged(if is_locked { "lockout" } else { "secret_id" }, error)
+        })?;
         token.meta = secret_id.metadata;
         if !secret_id.token_cidrs.is_empty() {
             token.bound_cidrs = without_host_masks(&secret_id.token_cidrs);

@@ -38,5 +38,12 @@ async fn log_names_the_failed_check_without_secrets() {
         });
         is_logged.await.unwrap();
     }
+    let guess = json!({ "role_id": "app", "secret_id": "canary" });
+    let is_logged = wait::until("the lockout of the role", Duration::from_secs(30), || async {
+        root.clone().without_token().call("POST", "auth/approle/login", Some(&guess)).await.unwrap();
+        let log = cluster.at(0).log();
+        if log.contains("\"lockout\"") { Ok(()) } else { Err(log) }
+    });
+    is_logged.await.unwrap();
     assert!(!cluster.at(0).log().contains("canary"));
 }
