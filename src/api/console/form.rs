@@ -30,7 +30,7 @@ enum Kind {
     Flag,
     Number,
     Duration,
-    /// One item on each line. A PEM block is one item.
+    /// Items between line breaks or, as in the API, commas. A PEM block is one item. JSON works, too.
     List,
     /// One `name=value` on each line.
     Pairs,
@@ -87,6 +87,7 @@ impl Kind {
             (Self::Text | Self::Duration, text) => text.into(),
             (Self::Flag, text) => text.parse::<bool>().ok()?.into(),
             (Self::Number, text) => text.parse::<i64>().ok()?.into(),
+            (Self::List, text) if text.starts_with("[\"") => json::parse(text.as_bytes()).ok()?,
             (Self::List, _) => {
                 let mut items: Vec<String> = Vec::new();
                 for line in lines() {
@@ -94,7 +95,9 @@ impl Kind {
                         Some(pem) if pem.starts_with("-----BEGIN") && !pem.contains("-----END") => {
                             pem.extend(["\n", line])
                         }
-                        _ => items.push(line.to_owned()),
+                        _ => items.extend(
+                            line.split(',').map(str::trim).filter(|item| !item.is_empty()).map(str::to_owned),
+                        ),
                     }
                 }
                 items.into()
@@ -112,7 +115,7 @@ impl Kind {
         match self {
             Self::Number => "A whole number.",
             Self::Duration => "A duration, such as 90s, 30m or 24h.",
-            Self::List => "One on each line.",
+            Self::List => "Separate them with commas or line breaks.",
             Self::Pairs => "One name=value on each line.",
             Self::Json => "JSON.",
             Self::Text | Self::Secret | Self::Flag => "",
@@ -175,8 +178,6 @@ impl Field {
         let value = match self.kind {
             Kind::Json if text.trim().is_empty() && self.schema["type"] == "array" => Some(json!([])),
             Kind::Json if text.trim().is_empty() => Some(json!({})),
-            // The command line separates policies with commas, and so do its users.
-            Kind::List if name.ends_with("policies") => self.kind.parse(&text.replace(',', "\n")),
             kind => kind.parse(text),
         };
         value.ok_or_else(|| ApiError::invalid(format!("`{name}` has the wrong format. {}", self.kind.hint())))
@@ -414,7 +415,7 @@ mod tests {
     #[test]
     fn a_pem_block_is_one_item_of_a_list() {
         let pem = "-----BEGIN PUBLIC KEY-----\nAAAA\n-----END PUBLIC KEY-----";
-        assert_eq!(Kind::List.parse(&format!("a, b\n\n{pem}\n{pem}\n")), Some(json!(["a, b", pem, pem])));
+        assert_eq!(Kind::List.parse(&format!("a, b\n\n{pem}\n{pem}\n")), Some(json!(["a", "b", pem, pem])));
         assert_eq!(Kind::List.show(&json!([format!("{pem}\n")])).as_deref(), Some(pem));
     }
 
@@ -423,6 +424,7 @@ mod tests {
         for (kind, value) in [
             (Kind::List, json!(["two\nlines"])),
             (Kind::List, json!([""])),
+            (Kind::List, json!(["ou=a,dc=b"])),
             (Kind::Pairs, json!({ "a=b": "c" })),
             (Kind::Pairs, json!({ "a": "b\nadmin=true" })),
             (Kind::Pairs, json!({ "a": true })),
