@@ -136,6 +136,8 @@ struct Field {
     text: SecretString,
     /// Whether it is a secret that a write removes unless the user enters it again.
     is_reset: bool,
+    /// Whether the form cannot show its value, and so has a checkbox to remove it.
+    is_removable: bool,
 }
 
 impl Field {
@@ -151,7 +153,16 @@ impl Field {
         };
         let choices =
             choices.into_iter().map(|(value, label)| (value.to_owned(), label.to_owned())).collect();
-        Self { name, schema, kind, choices, text: SecretString::new(stored.clone()), stored, is_reset: false }
+        Self {
+            name,
+            schema,
+            kind,
+            choices,
+            text: SecretString::new(stored.clone()),
+            stored,
+            is_reset: false,
+            is_removable: false,
+        }
     }
 
     fn help(&self) -> &str {
@@ -163,9 +174,13 @@ impl Field {
         self.choices.iter().any(|(value, _)| *value == self.stored)
     }
 
+    fn is_pem(&self) -> bool {
+        self.help().contains("PEM")
+    }
+
     fn has_lines(&self) -> bool {
         matches!(self.kind, Kind::List | Kind::Pairs | Kind::Json)
-            || self.help().contains("PEM")
+            || self.is_pem()
             || self.text.expose().contains('\n')
     }
 
@@ -201,8 +216,14 @@ impl Form {
         let mut form = Self { fields: Vec::new(), is_stored: !record.is_null(), repeated: Map::new() };
         for (name, schema) in endpoint.fields.in_order() {
             let mut field = Field::new(name, schema, &record[name]);
+            let is_hidden = field.kind == Kind::Secret || (field.is_pem() && record.get(name).is_none());
+            // A user always has a password. Some records say whether they have a secret.
+            field.is_removable = form.is_stored
+                && is_hidden
+                && !name.starts_with("password")
+                && record[format!("{name}_set")] != false;
             if form.is_stored && !endpoint.omitted.keeps(name) {
-                field.is_reset = field.kind == Kind::Secret;
+                field.is_reset = field.is_removable;
                 if !field.is_reset && !record[name].is_null() {
                     form.repeated.insert(name.clone(), record[name].clone());
                 }
@@ -269,8 +290,9 @@ impl Form {
             if is_changed || !self.is_stored {
                 field.text = sent;
             }
-            let result = if !is_changed {
-                match field.is_reset && request.field(&format!("remove.{name}")).is_empty() {
+            let removes = field.is_removable && !request.field(&format!("remove.{name}")).is_empty();
+            let result = if !is_changed && !removes {
+                match field.is_reset {
                     true => Err(ApiError::invalid(format!(
                         "Nothing was saved. Enter `{name}` again, or choose to save without it."
                     ))),
@@ -290,8 +312,7 @@ impl Form {
         if let Some(error) = error {
             return Err(error);
         }
-        let removes = |field: &Field| field.is_reset && field.text.is_empty();
-        if self.is_stored && *changed == json!({}) && !self.fields.iter().any(removes) {
+        if self.is_stored && *changed == json!({}) {
             return Ok(None);
         }
         let mut fields = self.repeated.clone();

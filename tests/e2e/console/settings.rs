@@ -99,7 +99,7 @@ async fn a_generated_form_changes_only_the_edited_field() {
         let (old, new) = (hidden_field(&page, &opened), value.to_string());
         let removed = texts_after(&page, "type=\"checkbox\" name=\"");
         let mut form = vec![(&*field, new.trim_matches(['[', '"', ']'])), (&opened, &old)];
-        form.extend(removed.iter().map(|name| (name.as_str(), "on")));
+        form.extend(removed.iter().filter(|_| path == "auth/jwt/config").map(|name| (name.as_str(), "on")));
         let status = root.post(&url, &form).await.status;
 
         expected[name] = value.clone();
@@ -134,6 +134,14 @@ async fn a_save_drops_a_stored_secret_only_on_request() {
     let page = root.post("/ui/settings/path/auth/kubernetes/config", &[("field.issuer", "a")]).await;
     assert_page(&page, 400, "again, or choose to save without it");
     assert_eq!(read(&cluster, "auth/kubernetes/config").await["token_reviewer_jwt_set"], true);
+    root.post("/ui/settings/path/auth/kubernetes/config", &[("remove.token_reviewer_jwt", "on")]).await;
+    assert_eq!(read(&cluster, "auth/kubernetes/config").await["token_reviewer_jwt_set"], false);
+
+    // This route keeps an omitted secret.
+    api(&cluster, "PUT", "sys/auth/ldap", json!({ "type": "ldap" })).await;
+    api(&cluster, "PUT", "auth/ldap/config", json!({ "bindpass": SECRET })).await;
+    let page = root.post("/ui/settings/path/auth/ldap/config", &[("remove.bindpass", "on")]).await;
+    assert!(page.header("location").is_some_and(|url| url.ends_with("done=saved")), "{}", page.text());
 }
 
 #[tokio::test]
