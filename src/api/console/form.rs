@@ -275,6 +275,20 @@ impl Form {
         self.fields.iter().filter(|field| is_folded(field) == folded).collect()
     }
 
+    /// Checks that `saved`, the record after a write, has the changes. Some routes ignore an empty value.
+    pub fn check_saved(&self, saved: &Value) -> Result<(), ApiError> {
+        let is_ignored = |field: &&Field| {
+            let is_cleared = field.text.expose().trim().is_empty() && !field.stored.is_empty();
+            is_cleared && Field::new(field.name, field.schema, &saved[field.name]).stored == field.stored
+        };
+        self.fields.iter().find(is_ignored).map_or(Ok(()), |field| {
+            let name = field.name;
+            Err(ApiError::invalid(format!(
+                "`{name}` cannot be empty, and keeps its value. The other fields are saved."
+            )))
+        })
+    }
+
     /// Takes over the user's input, and returns the fields for the API. `None` if nothing has changed
     /// in a stored record.
     ///

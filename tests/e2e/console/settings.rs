@@ -254,3 +254,15 @@ async fn an_administrator_cannot_delete_the_own_login() {
         assert_eq!(root.post(url, &[("action", "delete"), ("confirm", name)]).await.status, 303, "{url}");
     }
 }
+
+#[tokio::test]
+async fn an_ignored_change_is_not_reported_as_saved() {
+    let (cluster, mut root) = start().await;
+    let entity = api(&cluster, "PUT", "identity/entity", json!({ "name": "ana" })).await;
+    let url = format!("{PAGES}identity/entity/id/{}", entity["data"]["id"].as_str().unwrap());
+    assert_page(
+        &root.post(&url, &[("opened.name", "ana"), ("field.name", "")]).await,
+        400,
+        "keeps its value",
+    );
+}

@@ -13,7 +13,7 @@ use crate::{
         format::{JsonFields as _, Link, encode_path},
         identity,
         page::{PageResult, redirect},
-        page_request::{Listing, PageRequest, SecretJson},
+        page_request::{Listing, PageRequest, SecretJson, unless_denied},
     },
     logical::{
         ApiError,
@@ -248,12 +248,13 @@ impl Page<'_> {
                 return finish(request, &Value::Null, &link(self.mount, list).url, "deleted");
             }
             match page.receive()? {
-                Some(fields) => finish(
-                    request,
-                    &*request.write_for_envelope(path, fields).await?,
-                    &main_url(path),
-                    "saved",
-                ),
+                Some(fields) => {
+                    let answer = request.write_for_envelope(path, fields).await?;
+                    page.form.check_saved(
+                        &unless_denied(request.read_if_exists(path).await)?.flatten().unwrap_or_default(),
+                    )?;
+                    finish(request, &answer, &main_url(path), "saved")
+                }
                 None => finish(request, &Value::Null, &main_url(path), "unchanged"),
             }
         };
