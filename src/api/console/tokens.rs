@@ -131,6 +131,11 @@ async fn create(request: &PageRequest) -> PageResult {
         if fields.texts("policies").is_empty() {
             return Err(ApiError::invalid("Enter the policies of the token."));
         }
+        if fields.texts("policies").iter().any(|name| name.trim().eq_ignore_ascii_case("root")) {
+            return Err(ApiError::invalid(
+                "The console creates no root tokens. Choose a policy such as `admin`.",
+            ));
+        }
         let answer = request.write_for_envelope(CREATE_PATH, fields).await?;
         let (auth, mut warnings) = (&answer["auth"], answer.texts("warnings"));
         if !auth.flag("orphan") {

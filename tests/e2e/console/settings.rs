@@ -266,3 +266,14 @@ async fn an_ignored_change_is_not_reported_as_saved() {
         "keeps its value",
     );
 }
+
+#[tokio::test]
+async fn an_orphan_root_token_does_not_finish_the_checklist() {
+    let (cluster, mut root) = start().await;
+    let page = root.post("/ui/access/tokens?view=new", &[("field.policies", "Root")]).await;
+    assert_page(&page, 400, "creates no root tokens");
+    let orphan = api(&cluster, "PUT", "auth/token/create-orphan", json!({ "policies": ["root"] })).await;
+    api(&cluster, "PUT", "auth/token/revoke-self", json!({})).await;
+    let orphan = Browser::logged_in(cluster.at(0), orphan["auth"]["client_token"].as_str().unwrap()).await;
+    assert_page(&orphan.get("/ui/settings").await, 200, "1 of 5 steps");
+}

@@ -55,6 +55,8 @@ struct Progress {
     root_leases: Vec<String>,
     /// Whether the user is an administrator who has logged in with an auth method.
     is_administrator: bool,
+    /// Whether the user has a root token. An orphan is not below [`ROOT_LEASES`].
+    is_root: bool,
 }
 
 impl Progress {
@@ -68,6 +70,7 @@ impl Progress {
         let schedules = schedules.map(|(name, status)| (name, works(&status))).collect();
         Ok(Self {
             engine,
+            is_root: request.capabilities(&[POLICY_PATH]).await?.is_granted("root", POLICY_PATH),
             is_administrator: own_name.is_some(),
             administrator: if own_name.is_some() { own_name } else { first_administrator(request).await? },
             audit_device: devices.as_object().and_then(|devices| devices.keys().next().cloned()),
@@ -82,7 +85,7 @@ impl Progress {
             self.administrator.is_some(),
             self.audit_device.is_some(),
             !self.schedules.is_empty() && self.schedules.iter().all(|(_, works)| *works),
-            self.root_leases.is_empty(),
+            self.root_leases.is_empty() && !self.is_root,
         ]
     }
 
