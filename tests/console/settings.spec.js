@@ -70,10 +70,12 @@ test("without script, a user is added, changes the password, and is deleted", as
   await logIn(di, vault.url, "di");
   await open(di.getByTitle("Your account"));
   await inspect(di, "account");
-  const change = async (current) => {
-    await fill(di, { "Current password": current, "New password": "a-new-password", "The same again": "a-new-password" });
+  const change = async (current, password = "a-new-password") => {
+    await fill(di, { "Current password": current, "New password": password, "The same again": password });
     await submit(di, "Change the password");
   };
+  await change("di-password", "short");
+  await expect(alert(di)).toContainText("at least 12 characters");
   await change("guessed");
   await expect(alert(di)).toContainText("The current password is wrong");
   await change("di-password");

@@ -29,6 +29,8 @@ use crate::{
 
 /// Maximum number of names on one page of a list.
 const PAGE_SIZE: usize = 50;
+/// Minimum length of a password that users choose for themselves.
+pub(super) const MIN_PASSWORD_CHARS: usize = 12;
 
 /// A browser's request for a page, or a form that it has sent.
 pub(super) struct PageRequest {
@@ -235,7 +237,9 @@ impl PageRequest {
     /// Returns the field `password`, if the user has typed the same into the field `repeated`.
     pub fn new_password(&self) -> Result<&str, ApiError> {
         match self.field("password") {
-            "" => Err(ApiError::invalid("Enter the new password.")),
+            password if password.chars().count() < MIN_PASSWORD_CHARS => Err(ApiError::invalid(format!(
+                "The password needs at least {MIN_PASSWORD_CHARS} characters."
+            ))),
             password if password == self.field("repeated") => Ok(password),
             _ => Err(ApiError::invalid("The two passwords differ. Enter them again.")),
         }

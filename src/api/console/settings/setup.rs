@@ -12,7 +12,7 @@ use crate::{
         form::finish,
         format::JsonFields as _,
         page::PageResult,
-        page_request::{PageRequest, unless_denied},
+        page_request::{MIN_PASSWORD_CHARS, PageRequest, unless_denied},
     },
     core::registry::BUILT_IN,
     logical::ApiError,
@@ -38,7 +38,6 @@ path "identity/entity/name/{{identity.entity.name}}" {
 }
 "#;
 const USERS: &str = "auth/userpass/users";
-const MIN_PASSWORD_CHARS: usize = 12;
 /// The lease ids of root tokens begin with this path.
 const ROOT_LEASES: &str = "auth/token/root";
 /// A login that may use these paths can get every right, and can create a new root token.
@@ -168,11 +167,6 @@ async fn create_administrator(request: &PageRequest) -> Result<(), ApiError> {
     let (name, password) = (request.field("username").trim(), request.new_password()?);
     if name.is_empty() || name.contains('/') {
         return Err(ApiError::invalid("Enter a username without a slash."));
-    }
-    if password.chars().count() < MIN_PASSWORD_CHARS {
-        return Err(ApiError::invalid(format!(
-            "The password needs at least {MIN_PASSWORD_CHARS} characters."
-        )));
     }
     let policy = request.read_if_exists(POLICY_PATH).await?;
     if policy.as_ref().is_some_and(|policy| policy.text("policy") != POLICY) {
