@@ -300,7 +300,7 @@ impl Form {
         for field in &mut self.fields {
             let name = field.name;
             let [sent, opened] = ["field", "opened"].map(|part| request.text_area(&format!("{part}.{name}")));
-            let is_changed = sent.expose() != opened.expose();
+            let is_changed = !sent.ct_eq(opened.expose());
             if is_changed || !self.is_stored {
                 field.text = sent;
             }
