@@ -124,7 +124,7 @@ fn schema_has_each_sent_field_with_its_help() {
         "hosts": { "type": "array", "items": { "type": "string" }, "description": "Allowed hosts." },
         "labels": { "type": "object", "additionalProperties": { "type": "string" }, "description": "Labels." },
         "leeway": { "type": "string", "format": "duration", "description": "Leeway." },
-        "password": { "type": "string", "description": "Password of the account. It cannot be read back." },
+        "password": { "type": "string", "format": "password", "description": "Password of the account. It cannot be read back." },
         "ttl": { "type": "string", "format": "duration", "description": "Lifetime." },
         "user": { "type": "string", "description": "Former name of account." },
     } });
