@@ -52,9 +52,12 @@ async fn hostile_directory_only_fails_the_login() {
             "{}",
             response.text()
         );
-        let log = node.log();
         let is_logged = |line: &str| line.contains(&address.to_string()) && line.contains(reason);
-        assert!(log.lines().any(is_logged) && !log.contains("panicked"), "{reason}: {log}");
+        let logged = keystead_chaos::wait::until(reason, Duration::from_secs(30), || async {
+            let log = node.log();
+            if log.lines().any(is_logged) { Ok(log) } else { Err(log) }
+        });
+        assert!(!logged.await.unwrap().contains("panicked"), "{}", node.log());
     }
 }
 
