@@ -98,10 +98,10 @@ impl ClusterView {
     }
 
     /// Returns whether this node may vote for another one.
-    /// It may not for one lease after its start, because it has forgotten the lease that it granted.
-    /// Neither may it while it lacks entries that it had acknowledged.
-    pub(crate) fn may_vote(&self) -> bool {
-        self.started.elapsed() >= Timeouts::default().lease() && !self.local_status.reversion.is_pending()
+    /// It may not while it lacks entries that it had acknowledged, or while a former lease may last.
+    pub(crate) fn may_vote(&self, is_transfer: bool) -> bool {
+        !former_lease_may_last(self.started.elapsed(), is_transfer)
+            && !self.local_status.reversion.is_pending()
     }
 
     /// Returns whether the log of this node ends before an entry that is known to be committed.
@@ -166,5 +166,24 @@ impl ClusterView {
     /// Raft's membership follows the directory a moment later.
     pub(crate) fn keeps_vote(&self, directory: &Directory, raft_id: u64) -> bool {
         !directory.is_tombstoned(raft_id) && directory.member(raft_id).is_none_or(|member| member.voter)
+    }
+}
+
+/// Returns whether a leader may still rely on a lease that this node granted before its start.
+/// A leader ends its lease before it requests a transfer (Raft dissertation, section 4.2.3).
+fn former_lease_may_last(uptime: std::time::Duration, is_transfer: bool) -> bool {
+    !is_transfer && uptime < Timeouts::default().lease()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn node_that_has_just_started_votes_only_in_a_transfer() {
+        let lease = Timeouts::default().lease();
+        assert!(former_lease_may_last(lease / 2, false));
+        assert!(!former_lease_may_last(lease / 2, true));
+        assert!(!former_lease_may_last(lease, false));
     }
 }

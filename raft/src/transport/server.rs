@@ -506,7 +506,9 @@ impl Server {
 
     async fn vote(&self, body: Bytes, is_pre_vote: bool) -> Result<Bytes, String> {
         let request: VoteRequest<TypeConfig> = wire::decode_vote_request(body).map_err(|e| e.to_string())?;
-        if !self.view.may_vote() || request.last_log_id < self.view.local_status.reversion.committed() {
+        if !self.view.may_vote(request.leadership_transfer)
+            || request.last_log_id < self.view.local_status.reversion.committed()
+        {
             let (vote, last) = {
                 let metrics = self.view.raft.metrics();
                 let metrics = metrics.borrow_watched();
