@@ -101,7 +101,7 @@ impl LocalNode {
 }
 
 /// Feature level of this release. A cluster uses the lowest level of its members.
-pub const FEATURE_LEVEL: u32 = 4;
+pub const FEATURE_LEVEL: u32 = 5;
 /// Lowest feature level of a cluster that this release can join, and whose data it can read.
 pub const OLDEST_LEVEL: u32 = 4;
 
