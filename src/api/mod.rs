@@ -11,7 +11,7 @@ mod console;
 pub mod kes;
 mod listener;
 mod minio;
-mod vault;
+pub(crate) mod vault;
 
 pub use self::{
     console::{STYLE, VaultApiWithConsole},

@@ -19,7 +19,7 @@ use keystead_limits::FairPermit;
 use keystead_storage::RequestId;
 
 pub use self::request_head::SNAPSHOT_ROOT_HEADER;
-pub(super) use self::status::error_status;
+pub(crate) use self::status::error_status;
 use self::{
     envelope::render,
     request_head::{PROBES, parse_head, text},

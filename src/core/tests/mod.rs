@@ -4,6 +4,7 @@ mod access;
 mod canonical;
 pub mod engine_routes;
 mod fuzz;
+mod identity;
 mod kv;
 mod ldap;
 pub mod mount_view;

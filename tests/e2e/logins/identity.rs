@@ -203,48 +203,6 @@ async fn templates_use_the_claims_of_the_tokens_own_login() {
 }
 
 #[tokio::test]
-async fn no_spelling_passes_a_deny_or_gives_root() {
-    let cluster = Box::pin(one_node().ready()).await.unwrap();
-    let root = client(&cluster, 0);
-    let rules = r#"path "identity/*" { policy = "write" }
-                   path "identity/entity/name/Admin" { capabilities = ["deny"] }
-                   path "identity/+/+/Boss" { capabilities = ["deny"] }
-                   path "identity/group/name/admins" { capabilities = ["deny"] }"#;
-    policy(&root, "manager", rules).await;
-    let created = post(&root, "auth/token/create", json!({ "policies": "manager" })).await;
-    let manager = root.clone().with_token(text(&created["auth"]["client_token"]));
-    let admin = create(&root, "entity", json!({ "name": "Admin" })).await;
-    let denied = ["entity/name/Admin", "entity/name/admin", "entity/name/ADMIN", "group/name/Admins"];
-    for path in
-        denied.into_iter().chain(["entity/name/Boss", "group/name/boss", "import/entity", "import/group"])
-    {
-        let response = manager.call("POST", &format!("identity/{path}"), Some(&json!({}))).await.unwrap();
-        assert_eq!(response.status, 403, "{path}");
-    }
-    post(&manager, "identity/entity/name/other", json!({ "id": admin, "disabled": true })).await;
-    assert_eq!(read(&root, "identity/entity/name/aDMIN").await["disabled"], false);
-    for path in ["identity/entity", "identity/group"] {
-        for name in ["root", " ROOT ", "a,Root"] {
-            refused(&manager, path, json!({ "policies": name }), "cannot contain root").await;
-        }
-    }
-}
-
-#[tokio::test]
-async fn another_character_with_the_same_lower_case_is_another_alias() {
-    let cluster = Box::pin(one_node().ready()).await.unwrap();
-    let root = client(&cluster, 0);
-    let accessor = enable_approle(&root, "a").await;
-    let kate = create(&root, "entity-alias", json!({ "name": "kate", "mount_accessor": accessor })).await;
-    // The second name begins with the Kelvin sign.
-    for (name, is_kate) in [("KATE", true), ("\u{212a}ate", false)] {
-        let query = json!({ "alias_name": name, "alias_mount_accessor": accessor });
-        let found = post(&root, "identity/lookup/entity", query).await;
-        assert_eq!(found["data"]["aliases"][0]["id"] == kate, is_kate, "{name}");
-    }
-}
-
-#[tokio::test]
 async fn merge_keeps_one_alias_for_each_mount() {
     let cluster = Box::pin(one_node().ready()).await.unwrap();
     let root = client(&cluster, 0);
@@ -276,24 +234,6 @@ async fn merge_keeps_one_alias_for_each_mount() {
     assert_eq!(login(&root, "b", json!({})).await.1, third);
     assert_ne!(login(&root, "a", json!({})).await.1, third, "its alias was not kept");
     refused(&root, "identity/import/entity", json!({ "id": first }), "not found").await;
-}
-
-#[tokio::test]
-async fn merge_does_not_revive_the_tokens_of_a_disabled_entity() {
-    let cluster = Box::pin(one_node().ready()).await.unwrap();
-    let root = client(&cluster, 0);
-    enable_approle(&root, "a").await;
-    policy(&root, "team", r#"path "secret/data/team" { policy = "read" }"#).await;
-    let (token, from) = login(&root, "a", json!({})).await;
-    let to = create(&root, "entity", json!({ "name": "to", "policies": "team" })).await;
-    post(&root, &format!("identity/entity/id/{from}"), json!({ "disabled": true })).await;
-    let merge = json!({ "from_entity_ids": [from], "to_entity_id": to, "force": true });
-    refused(&root, "identity/entity/merge", merge.clone(), "is disabled").await;
-    assert!(!may_read(&root, &token, "team").await);
-
-    post(&root, "identity/entity/name/to", json!({ "disabled": true })).await;
-    post(&root, "identity/entity/merge", merge).await;
-    assert!(!may_read(&root, &token, "team").await);
 }
 
 #[tokio::test]

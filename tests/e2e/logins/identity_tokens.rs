@@ -1,13 +1,13 @@
 //! Identity tokens below `identity/oidc`.
 
-use std::{process::Command, time::Duration};
+use std::process::Command;
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
-use keystead_chaos::{Client, wait};
+use keystead_chaos::Client;
 use serde_json::{Value, json};
 
-use super::identity::{call, client, enable_approle, login, policy, post, read, refused, text};
-use crate::common::{one_node, ready_cluster, venv_program};
+use super::identity::{call, client, enable_approle, login, policy, post, read, text};
+use crate::common::{ready_cluster, venv_program};
 
 const ALGORITHMS: [&str; 7] = ["RS256", "RS384", "RS512", "ES256", "ES384", "ES512", "EdDSA"];
 
@@ -108,84 +108,4 @@ async fn tokens_of_every_node_and_algorithm_are_verified_by_others() {
     let Some(python) = venv_program("python") else { return };
     let output = Command::new(python).args(["-c", VERIFY, &keys]).args(&tokens).output().unwrap();
     assert_eq!(String::from_utf8_lossy(&output.stdout).trim(), ALGORITHMS.join("\n"), "{output:?}");
-}
-
-#[tokio::test]
-async fn restrictions_of_keys_roles_and_tokens_apply() {
-    let cluster = Box::pin(one_node().ready()).await.unwrap();
-    let root = client(&cluster, 0);
-    let (token, entity) = workload(&root).await;
-    let (key, role) = ("identity/oidc/key/apps", "identity/oidc/role/shop");
-    post(&root, key, json!({ "algorithm": "ES256", "allowed_client_ids": "other" })).await;
-    post(&root, role, json!({ "key": "apps", "client_id": "shop" })).await;
-    for (path, body, error) in [
-        (key, json!({ "algorithm": "HS256" }), "unknown signing algorithm"),
-        (key, json!({ "rotation_period": 59 }), "at least one minute"),
-        (key, json!({ "verification_ttl": "1h" }), "roles with a token ttl greater than 3600"),
-        (role, json!({ "ttl": "25h" }), "longer than the verification_ttl"),
-        (role, json!({ "key": "none" }), "cannot find key"),
-        (role, json!({ "template": r#"{"sub": 1}"# }), "\"sub\" not allowed"),
-        (role, json!({ "template": r#"{"a": {{identity.entity.age}} }"# }), "no value could be found"),
-        (role, json!({ "template": r#"{"a": "{{identity.entity.groups.names}}"}"# }), "within quotes"),
-        ("identity/oidc/config", json!({ "issuer": "https://a.example/b" }), "invalid issuer"),
-        ("identity/oidc/provider/default", json!({}), "the OIDC provider is not supported"),
-    ] {
-        refused(&root, path, body, error).await;
-    }
-    let error = async |method: &str, path: &str| root.call(method, path, None).await.unwrap().errors();
-    assert!(error("DELETE", key).await.contains("these roles: shop"));
-    assert!(error("GET", "identity/oidc/token/shop").await.contains("allowed client ID"));
-    post(&root, key, json!({ "allowed_client_ids": "shop,other" })).await;
-    assert!(error("GET", "identity/oidc/token/shop").await.contains("no entity"));
-
-    // A rotation keeps tokens valid for its verification_ttl, and the new signer was published before.
-    let (first, published) = (issue(&root, &token).await, public(&root, "keys").await.to_string());
-    post(&root, "identity/oidc/key/apps/rotate", json!({ "verification_ttl": 5 })).await;
-    assert_eq!(state(&root, &first).await, "active");
-    let second = issue(&root, &token).await;
-    assert!(part(&second, 0) != part(&first, 0) && published.contains(&text(&part(&second, 0)["kid"])));
-    post(&root, "identity/oidc/key/apps/rotate", json!({ "verification_ttl": 0 })).await;
-    assert!(state(&root, &second).await.contains("signature"));
-
-    let third = issue(&root, &token).await;
-    post(&root, role, json!({ "ttl": 1 })).await;
-    let short = issue(&root, &token).await;
-    post(&root, role, json!({ "ttl": 60, "client_id": "other" })).await;
-    assert!(state(&root, &issue(&root, &token).await).await.contains("(aud)"));
-    wait::until("a token and a version to expire", Duration::from_secs(30), async || {
-        let states = [state(&root, &short).await, state(&root, &first).await];
-        if states[0].contains("(exp)") && states[1].contains("signature") {
-            Ok(())
-        } else {
-            Err(states.join(", "))
-        }
-    })
-    .await
-    .unwrap();
-    post(&root, &entity, json!({ "disabled": true })).await;
-    assert_eq!(state(&root, &third).await, "entity is disabled");
-    post(&root, "identity/oidc/config", json!({ "issuer": "https://a.example" })).await;
-    assert!(state(&root, &third).await.contains("(iss)"));
-    post(&root, role, json!({ "key": "default" })).await;
-    call(&root, "DELETE", key, None).await;
-}
-
-#[tokio::test]
-#[ignore = "tests/run --all: the shortest rotation period is a minute"]
-async fn keys_rotate_on_schedule() {
-    let cluster = Box::pin(one_node().ready()).await.unwrap();
-    let root = client(&cluster, 0);
-    let (token, _) = workload(&root).await;
-    post(&root, "identity/oidc/key/default", json!({ "rotation_period": 60, "verification_ttl": 600 })).await;
-    post(&root, "identity/oidc/role/shop", json!({ "key": "default", "ttl": 600, "client_id": "shop" }))
-        .await;
-    let first = issue(&root, &token).await;
-    wait::until("a rotation", Duration::from_secs(120), async || {
-        let count = public(&root, "keys").await["keys"].as_array().unwrap().len();
-        if count == 3 { Ok(()) } else { Err(format!("{count} keys")) }
-    })
-    .await
-    .unwrap();
-    assert_ne!(part(&issue(&root, &token).await, 0), part(&first, 0));
-    assert_eq!(state(&root, &first).await, "active");
 }
