@@ -14,7 +14,7 @@ use keystead_client::documents::{
 };
 use keystead_raft::{BoxFuture, Consensus};
 use schemars::JsonSchema;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use super::membership::Membership;
@@ -258,7 +258,7 @@ impl HealthFacts {
 }
 
 /// The fields of `sys/init`. The node checks their combination.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize, JsonSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct InitRequest {
     /// Number of unseal shares.
@@ -471,7 +471,7 @@ pub enum GenerateRootRequest {
 }
 
 /// The fields of `sys/storage/raft/join`.
-#[derive(Default, Deserialize, JsonSchema)]
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct JoinRequest {
     /// Base URL of a member's API.
@@ -481,6 +481,7 @@ pub struct JoinRequest {
     /// Client certificate, PEM.
     pub leader_client_cert: String,
     /// Key of the client certificate, PEM.
+    #[serde(serialize_with = "crate::logical::serialize_exposed")]
     pub leader_client_key: SecretString,
     /// Expected name in the member's certificate.
     pub leader_tls_servername: String,
@@ -488,6 +489,12 @@ pub struct JoinRequest {
     pub retry: bool,
     /// Whether to join as a non-voter.
     pub non_voter: bool,
+    /// How Vault discovers a member. It is not supported: set leader_api_addr.
+    pub auto_join: String,
+    /// URL scheme of the addresses that auto_join finds.
+    pub auto_join_scheme: String,
+    /// Port of the addresses that auto_join finds.
+    pub auto_join_port: i64,
 }
 
 /// The newest barrier key: its term, age and number of encryptions.

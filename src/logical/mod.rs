@@ -33,7 +33,7 @@ pub use self::{
     request::{Operation, Request, new_request_id, not_enough_memory, parse_body, parse_query},
     response::{
         Auth, Download, HandlerResult, HealthState, KvVersion, Logical, Response, ResponseBody, WrapInfo,
-        map_to_text, text_to_map,
+        map_to_text, serialize_exposed, text_to_map,
     },
     timestamp::Timestamp,
 };

@@ -228,7 +228,8 @@ pub struct WrapInfo {
     pub wrapped_accessor: String,
 }
 
-fn serialize_exposed<S: Serializer>(secret: &SecretString, serializer: S) -> Result<S::Ok, S::Error> {
+/// Serializes a secret as its text, for a document that exists to carry it.
+pub fn serialize_exposed<S: Serializer>(secret: &SecretString, serializer: S) -> Result<S::Ok, S::Error> {
     serializer.serialize_str(secret.expose())
 }
 

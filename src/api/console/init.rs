@@ -12,6 +12,7 @@ use super::{
     page::{PageResult, redirect},
     page_request::{PageRequest, SecretJson},
 };
+use crate::core::node::InitRequest;
 use crate::{
     core::node::{CANNOT_JOIN_YET, REACHES_NO_MEMBER},
     logical::{ApiError, Operation::Update},
@@ -88,31 +89,33 @@ async fn initialize(form: &InitForm<'_>) -> Result<SecretJson, ApiError> {
         return Err(ApiError::invalid("Confirm that no other node of this cluster is initialized."));
     }
     let number = |name: &str| {
-        let parsed = request.field_or(name, "0").trim().parse::<u8>();
+        let parsed = request.field_or(name, "0").trim().parse::<u8>().map(u64::from);
         parsed.map_err(|_| ApiError::invalid("The numbers of keys must be whole numbers up to 255."))
     };
     let keys = |name: &str| pgp_keys(request.text_area(name).expose());
     let mut fields = match form.status.recovery_seal {
-        true => json!({
-            "recovery_shares": number("shares")?,
-            "recovery_threshold": number("threshold")?,
-            "recovery_pgp_keys": keys("pgp_keys")?,
-            "break_glass_shares": number("break_glass_shares")?,
-            "break_glass_threshold": number("break_glass_threshold")?,
-            "break_glass_pgp_keys": keys("break_glass_pgp_keys")?,
-        }),
-        false => json!({
-            "secret_shares": number("shares")?,
-            "secret_threshold": number("threshold")?,
-            "pgp_keys": keys("pgp_keys")?,
-        }),
+        true => InitRequest {
+            recovery_shares: number("shares")?,
+            recovery_threshold: number("threshold")?,
+            recovery_pgp_keys: keys("pgp_keys")?,
+            break_glass_shares: number("break_glass_shares")?,
+            break_glass_threshold: number("break_glass_threshold")?,
+            break_glass_pgp_keys: keys("break_glass_pgp_keys")?,
+            ..InitRequest::default()
+        },
+        false => InitRequest {
+            secret_shares: number("shares")?,
+            secret_threshold: number("threshold")?,
+            pgp_keys: keys("pgp_keys")?,
+            ..InitRequest::default()
+        },
     };
     match keys("root_token_pgp_key")?.as_slice() {
         [] => {}
-        [key] => fields["root_token_pgp_key"] = key.as_str().into(),
+        [key] => fields.root_token_pgp_key = key.as_str().into(),
         _ => return Err(ApiError::invalid("Only one PGP key can encrypt the root token.")),
     }
-    request.call_public(Update, "sys/init", fields).await
+    request.call_public(Update, "sys/init", json!(fields)).await
 }
 
 /// Converts ASCII-armored keys, or keys in base64 on a line each, into the form that the API takes.

@@ -12,5 +12,5 @@ pub(super) mod info;
 pub(super) mod mount_settings;
 pub(super) mod mounts;
 pub mod seal;
-pub(super) mod status;
+pub mod status;
 pub(super) mod tools;

@@ -72,11 +72,12 @@ pub(in crate::core) fn routes() -> Vec<Route> {
 }
 
 /// The field with a key share.
-#[derive(Default, Deserialize, JsonSchema)]
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
-pub(super) struct ShareField {
+pub struct ShareField {
     /// A key share, in hex or base64.
-    key: SecretString,
+    #[serde(serialize_with = "crate::logical::serialize_exposed")]
+    pub key: SecretString,
 }
 
 impl ShareField {
@@ -89,26 +90,31 @@ impl ShareField {
     }
 }
 
-#[derive(Default, Deserialize, JsonSchema)]
+/// The fields of `sys/unseal`.
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
-struct UnsealFields {
+pub struct UnsealFields {
+    /// A key share, in hex or base64.
+    #[serde(serialize_with = "crate::logical::serialize_exposed")]
+    pub key: SecretString,
     /// If true, discards the shares that were entered so far.
-    reset: bool,
+    pub reset: bool,
     /// Nonce of the unseal in progress. Some listeners need it for a reset.
-    nonce: String,
+    pub nonce: String,
     /// If true, the share is for a migration to another seal.
-    migrate: bool,
+    pub migrate: bool,
     /// If true, the response to the last share lists the members that can be unsealed, too.
-    cluster: bool,
+    pub cluster: bool,
 }
 
-#[derive(Default, Deserialize, JsonSchema)]
+/// The fields that unseal other members.
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
-struct UnsealMembersFields {
+pub struct UnsealMembersFields {
     /// Nonce in the response to the last unseal share.
-    nonce: String,
+    pub nonce: String,
     /// The members to unseal. The default is all sealed ones.
-    members: Option<Vec<String>>,
+    pub members: Option<Vec<String>>,
 }
 
 #[derive(Default, Deserialize, JsonSchema)]
@@ -143,9 +149,9 @@ async fn init(call: NodeCall<'_>, fields: InitRequest) -> HandlerResult {
     Ok(ResponseBody::Raw(go_json::shares_to_string(&body)))
 }
 
-async fn unseal(call: NodeCall<'_>, (share, fields): (ShareField, UnsealFields)) -> HandlerResult {
-    let UnsealFields { reset, nonce, migrate, cluster } = fields;
-    let key = share.required().ok();
+async fn unseal(call: NodeCall<'_>, fields: UnsealFields) -> HandlerResult {
+    let UnsealFields { key, reset, nonce, migrate, cluster } = fields;
+    let key = Some(key).filter(|key| !key.is_empty());
     if key.is_none() && !reset {
         return Err(ApiError::invalid(
             "'key' must be specified in request body as JSON, or 'reset' set to true",

@@ -15,15 +15,7 @@ use crate::{
 };
 
 async fn join(node: &VaultNode, address: String) -> Result<bool, ApiError> {
-    let join = JoinRequest {
-        leader_api_addr: address,
-        leader_ca_cert: String::new(),
-        leader_client_cert: String::new(),
-        leader_client_key: SecretString::new(String::new()),
-        leader_tls_servername: String::new(),
-        retry: true,
-        non_voter: false,
-    };
+    let join = JoinRequest { leader_api_addr: address, retry: true, ..JoinRequest::default() };
     node.raft_join(join).await
 }
 

@@ -10,6 +10,7 @@ use super::{
     unseal::{self, UnsealFlags},
 };
 use crate::cli::{Context, Document, Error, Format, Invocation, Outcome, Session, exit, output, response};
+use crate::core::sys::status::UnsealMembersFields;
 
 /// Exit code of the command if a member is still sealed.
 pub const STILL_SEALED: i32 = 2;
@@ -53,7 +54,10 @@ pub fn run(invocation: &mut Invocation<'_, '_>, flags: &UnsealFlags, session: &S
             return exit(STILL_SEALED);
         }
     }
-    let body = json!({ "nonce": nonce, "members": sealed });
+    let body = json!(UnsealMembersFields {
+        nonce: nonce.to_owned(),
+        members: Some(sealed.iter().map(ToString::to_string).collect())
+    });
     let response =
         session.raw_json("PUT", MEMBERS, Some(&body)).context("Error unsealing the other members")?;
     print(invocation, &members(&response)?)
@@ -70,7 +74,7 @@ fn wait_for_members(
         UNSEAL_TIMEOUT.as_secs() / 60
     ));
     // An empty list of members unseals none of them.
-    let body = json!({ "nonce": nonce, "members": [] });
+    let body = json!(UnsealMembersFields { nonce: nonce.to_owned(), members: Some(Vec::new()) });
     let deadline = Instant::now() + UNSEAL_TIMEOUT;
     loop {
         match session.raw_json("PUT", MEMBERS, Some(&body)) {

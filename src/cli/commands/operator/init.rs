@@ -10,7 +10,7 @@ use crate::{
         CommaList, Context, Document, Format, Invocation, Outcome, Session, data, exit, flags, output,
         response, ui::wrap,
     },
-    core::node::REACHES_NO_MEMBER,
+    core::node::{InitRequest, REACHES_NO_MEMBER},
 };
 
 flags! {
@@ -88,42 +88,38 @@ fn print_status(invocation: &mut Invocation<'_, '_>, session: &Session) -> Outco
 
 /// Returns the body of the init request. Missing numbers get the defaults for the type of seal.
 fn body(flags: &InitFlags, recovery: bool) -> Outcome<Value> {
-    let count = |given: i64, default: i64| if given == 0 { default } else { given };
-    let (shares, threshold) = if recovery {
-        (flags.key_shares, flags.key_threshold)
-    } else {
-        (count(flags.key_shares, 5), count(flags.key_threshold, 3))
-    };
-    let (recovery_shares, recovery_threshold) = if recovery {
-        (count(flags.recovery_shares, 5), count(flags.recovery_threshold, 3))
-    } else {
-        (flags.recovery_shares, flags.recovery_threshold)
-    };
-    let break_glass = flags.break_glass_shares;
-    let read_keys = |files: &CommaList, counts: [&str; 2], shares: i64| {
+    let (unseal, recovery) = if recovery { ((0, 0), (5, 3)) } else { ((5, 3), (0, 0)) };
+    let read_keys = |files: &CommaList, kind: &str, shares: u64| {
         let keys = pgp_keys(&files.0)?;
-        check_pgp_key_count(&keys, counts, shares).map(|()| keys)
+        check_pgp_key_count(&keys, [&format!("{kind}-shares"), &format!("{kind}-threshold")], shares)
+            .map(|()| keys)
     };
-    let mut body = json!({
-        "secret_shares": shares,
-        "secret_threshold": threshold,
-        "stored_shares": 0,
-        "pgp_keys": read_keys(&flags.pgp_keys, ["key-shares", "key-threshold"], shares)?,
-        "recovery_shares": recovery_shares,
-        "recovery_threshold": recovery_threshold,
-        "recovery_pgp_keys": read_keys(&flags.recovery_pgp_keys, ["recovery-shares", "recovery-threshold"], recovery_shares)?,
-        "root_token_pgp_key": flags.root_token_pgp_key.as_deref().map(pgp_key).transpose()?.unwrap_or_default(),
-    });
-    if break_glass > 0 {
-        body["break_glass_shares"] = break_glass.into();
-        body["break_glass_threshold"] = count(flags.break_glass_threshold, break_glass.min(3)).into();
-        body["break_glass_pgp_keys"] = read_keys(
-            &flags.break_glass_pgp_keys,
-            ["break-glass-shares", "break-glass-threshold"],
-            break_glass,
-        )?;
+    let secret_shares = count(flags.key_shares, unseal.0)?;
+    let recovery_shares = count(flags.recovery_shares, recovery.0)?;
+    let mut request = InitRequest {
+        secret_shares,
+        secret_threshold: count(flags.key_threshold, unseal.1)?,
+        pgp_keys: read_keys(&flags.pgp_keys, "key", secret_shares)?,
+        recovery_shares,
+        recovery_threshold: count(flags.recovery_threshold, recovery.1)?,
+        recovery_pgp_keys: read_keys(&flags.recovery_pgp_keys, "recovery", recovery_shares)?,
+        root_token_pgp_key: flags.root_token_pgp_key.as_deref().map(pgp_key).transpose()?.unwrap_or_default(),
+        break_glass_shares: count(flags.break_glass_shares, 0)?,
+        ..InitRequest::default()
+    };
+    if let shares @ 1.. = request.break_glass_shares {
+        request.break_glass_threshold = count(flags.break_glass_threshold, shares.min(3))?;
+        request.break_glass_pgp_keys = read_keys(&flags.break_glass_pgp_keys, "break-glass", shares)?;
     }
-    Ok(body)
+    Ok(json!(request))
+}
+
+/// Returns the number of key shares in a flag, or `default` if the flag is not set.
+pub(super) fn count(given: i64, default: u64) -> Result<u64, String> {
+    match given {
+        0 => Ok(default),
+        _ => u64::try_from(given).map_err(|_| format!("{given} is no number of key shares: use 1 to 255")),
+    }
 }
 
 /// Checks that there is one PGP key for each key share.
@@ -131,9 +127,9 @@ fn body(flags: &InitFlags, recovery: bool) -> Outcome<Value> {
 ///
 /// # Errors
 /// Vault's message, followed by the remedy.
-pub(super) fn check_pgp_key_count(keys: &Value, flags: [&str; 2], shares: i64) -> Result<(), String> {
-    let count = keys.as_array().map_or(0, Vec::len);
-    if count == 0 || i64::try_from(count) == Ok(shares) {
+pub(super) fn check_pgp_key_count(keys: &[String], flags: [&str; 2], shares: u64) -> Result<(), String> {
+    let count = keys.len();
+    if count == 0 || count as u64 == shares {
         return Ok(());
     }
     let [number, threshold] = flags;
@@ -144,12 +140,9 @@ pub(super) fn check_pgp_key_count(keys: &Value, flags: [&str; 2], shares: i64) -
     ))
 }
 
-/// Reads PGP public keys from files, and returns them in base64. Null if there are no files.
-pub(super) fn pgp_keys(files: &[String]) -> Result<Value, String> {
-    if files.is_empty() {
-        return Ok(Value::Null);
-    }
-    files.iter().map(|file| pgp_key(file).map(Value::from)).collect::<Result<Vec<_>, _>>().map(Value::from)
+/// Reads PGP public keys from files, and returns them in base64.
+pub(super) fn pgp_keys(files: &[String]) -> Result<Vec<String>, String> {
+    files.iter().map(|file| pgp_key(file)).collect()
 }
 
 /// Reads a PGP public key from a file, and returns it in base64.
@@ -314,11 +307,11 @@ mod tests {
     #[test]
     fn wrong_number_of_pgp_keys_is_refused() {
         let counts = ["key-shares", "key-threshold"];
-        let two = json!(["a", "b"]);
+        let two = ["a", "b"].map(String::from);
         let why = check_pgp_key_count(&two, counts, 5).unwrap_err();
         assert!(why.ends_with("2 PGP keys, 5 key shares: add `-key-shares=2 -key-threshold=2`"), "{why}");
         assert_eq!(check_pgp_key_count(&two, counts, 2), Ok(()));
-        assert_eq!(check_pgp_key_count(&Value::Null, counts, 5), Ok(()));
+        assert_eq!(check_pgp_key_count(&[], counts, 5), Ok(()));
     }
 
     #[test]

@@ -5,11 +5,12 @@ use serde_json::{Value, json};
 
 use super::{
     Prompt, enter_key,
-    init::{check_pgp_key_count, pgp_keys},
+    init::{check_pgp_key_count, count, pgp_keys},
 };
 use crate::cli::{
     CommaList, Context, Error, Format, Invocation, Outcome, Session, flags, output, response, ui::wrap,
 };
+use crate::core::sys::seal::rekey::RekeyFields;
 
 /// The kind of keys that `operator rekey` replaces.
 #[derive(Clone, Copy)]
@@ -124,20 +125,19 @@ fn begin(
     session: &Session,
     target: Target,
 ) -> Outcome {
-    let count = |given: i64, default: i64| if given == 0 { default } else { given };
-    let (shares, threshold) = (count(flags.key_shares, 5), count(flags.key_threshold, 3));
+    let (shares, threshold) = (count(flags.key_shares, 5)?, count(flags.key_threshold, 3)?);
     let keys = pgp_keys(&flags.pgp_keys.0)?;
     check_pgp_key_count(&keys, ["key-shares", "key-threshold"], shares)?;
-    let body = json!({
-        "secret_shares": shares,
-        "secret_threshold": threshold,
-        "pgp_keys": keys,
-        "require_verification": flags.verify,
-        "backup": flags.backup,
+    let body = json!(RekeyFields {
+        secret_shares: shares,
+        secret_threshold: threshold,
+        pgp_keys: keys.clone(),
+        require_verification: flags.verify,
+        backup: flags.backup,
     });
     let status =
         session.raw_json("PUT", &target.path("init"), Some(&body)).context("Error initializing rekey")?;
-    if keys.is_null() && invocation.format == Format::Table {
+    if keys.is_empty() && invocation.format == Format::Table {
         let more = match flags.verify {
             true => "",
             false => {

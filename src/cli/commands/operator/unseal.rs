@@ -8,6 +8,7 @@ use zeroize::Zeroizing;
 
 use super::{super::status::SealAndLeaderStatus, cluster_unseal, retry_rejected_key, wipe};
 use crate::cli::{Context, Error, Format, Invocation, Outcome, RequestError, Session, exit, flags, ui::wrap};
+use crate::{core::sys::status::UnsealFields, secret::SecretString};
 
 const NO_KEY: &str = "No key was entered.";
 
@@ -27,7 +28,8 @@ pub fn run(invocation: &mut Invocation<'_, '_>, flags: &UnsealFlags) -> Outcome 
     }
     let session = invocation.session()?;
     if flags.reset {
-        let status = put(&session, json!({"reset": true})).context("Error resetting unseal process")?;
+        let status = put(&session, &UnsealFields { reset: true, ..UnsealFields::default() })
+            .context("Error resetting unseal process")?;
         let status = with_leader(&session, status)?;
         return status.print(invocation);
     }
@@ -83,16 +85,15 @@ pub fn enter(
 ) -> Outcome<SealAndLeaderStatus> {
     let status = retry_rejected_key(invocation, "Error unsealing", |invocation| {
         let key = read_key_or_leave(invocation, name)?.ok_or_else(|| leave(invocation, session))?;
-        let mut body = json!({"key": key.trim(), "reset": false, "migrate": flags.migrate});
-        if flags.cluster {
-            body["cluster"] = true.into();
-        }
-        Ok(put(session, body))
+        let (key, migrate, cluster) =
+            (SecretString::new(key.trim().to_owned()), flags.migrate, flags.cluster);
+        Ok(put(session, &UnsealFields { key, migrate, cluster, ..UnsealFields::default() }))
     })?;
     with_leader(session, status)
 }
 
-fn put(session: &Session, body: Value) -> Result<Value, RequestError> {
+fn put(session: &Session, fields: &UnsealFields) -> Result<Value, RequestError> {
+    let body = json!(fields);
     let response = session.raw_json("PUT", "sys/unseal", Some(&body));
     wipe(body);
     response

@@ -5,6 +5,7 @@ use serde_json::json;
 
 use super::{retry_rejected_key, unseal::read_key, wipe};
 use crate::cli::{Invocation, Outcome, output, response};
+use crate::{core::sys::status::ShareField, secret::SecretString};
 
 /// Runs `operator verify-share`, which checks a key share without unsealing.
 pub fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
@@ -13,7 +14,9 @@ pub fn run(invocation: &mut Invocation<'_, '_>) -> Outcome {
     }
     let session = invocation.session()?;
     let facts = retry_rejected_key(invocation, "Error verifying the share", |invocation| {
-        let body = json!({ "key": read_key(invocation, "Key Share")?.trim() });
+        let body = json!(ShareField {
+            key: SecretString::new(read_key(invocation, "Key Share")?.trim().to_owned())
+        });
         let response = session.raw_json("PUT", "sys/verify-share", Some(&body));
         wipe(body);
         Ok(response)

@@ -5,7 +5,7 @@
 //! the attempt in progress, and cancel the attempt without it.
 
 use schemars::JsonSchema;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::{
@@ -59,19 +59,20 @@ pub(super) struct NonceField {
     pub nonce: String,
 }
 
-#[derive(Default, Deserialize, JsonSchema)]
+/// The fields that begin a rekey.
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
-struct RekeyFields {
+pub struct RekeyFields {
     /// Number of new shares.
-    secret_shares: u64,
+    pub secret_shares: u64,
     /// Number of new shares that unseal the vault.
-    secret_threshold: u64,
+    pub secret_threshold: u64,
     /// An OpenPGP key for each share, in base64. Without keys the shares are in plaintext.
-    pgp_keys: Vec<String>,
+    pub pgp_keys: Vec<String>,
     /// If true, the vault keeps a backup of the encrypted shares. It needs pgp_keys.
-    backup: bool,
+    pub backup: bool,
     /// If true, the new shares become valid only after their holders have entered them.
-    require_verification: bool,
+    pub require_verification: bool,
 }
 
 #[derive(Default, Deserialize, JsonSchema)]

@@ -16,6 +16,7 @@ use crate::cli::{
     Context, Document, Error, Format, Invocation, Outcome, Session, confirm::YES, data, exit, flags, output,
     response,
 };
+use crate::{core::node::JoinRequest, secret::SecretString};
 
 /// Checks that the number of arguments is in `allowed`. `expected` describes it in the error.
 pub fn expect_arg_count(invocation: &mut Invocation<'_, '_>, allowed: &[usize], expected: &str) -> Outcome {
@@ -196,19 +197,17 @@ pub fn join(invocation: &mut Invocation<'_, '_>, flags: &JoinFlags) -> Outcome {
     // As in Vault, an argument with a provider describes how to discover the leader.
     let (address, auto_join) =
         if target.contains("provider=") { (String::new(), target) } else { (target, String::new()) };
-    let ca = text_or_file("leader-ca-cert", &flags.leader_ca_cert)?;
-    let cert = text_or_file("leader-client-cert", &flags.leader_client_cert)?;
-    let key = text_or_file("leader-client-key", &flags.leader_client_key)?;
-    let body = json!({
-        "leader_api_addr": address,
-        "leader_ca_cert": ca,
-        "leader_client_cert": cert,
-        "leader_client_key": key,
-        "retry": flags.retry,
-        "non_voter": flags.non_voter,
-        "auto_join": auto_join,
-        "auto_join_scheme": flags.auto_join_scheme,
-        "auto_join_port": flags.auto_join_port,
+    let body = json!(JoinRequest {
+        leader_api_addr: address,
+        leader_ca_cert: text_or_file("leader-ca-cert", &flags.leader_ca_cert)?,
+        leader_client_cert: text_or_file("leader-client-cert", &flags.leader_client_cert)?,
+        leader_client_key: SecretString::new(text_or_file("leader-client-key", &flags.leader_client_key)?),
+        leader_tls_servername: String::new(),
+        retry: flags.retry,
+        non_voter: flags.non_voter,
+        auto_join,
+        auto_join_scheme: flags.auto_join_scheme.clone(),
+        auto_join_port: flags.auto_join_port,
     });
     let session = invocation.session()?;
     let response = session
