@@ -88,7 +88,7 @@ pub(crate) fn left_pad(number: &[u8], length: usize) -> Option<Secret> {
 }
 
 /// Returns a PEM block (RFC 7468) that ends with a line break.
-pub(crate) fn encode_pem(label: &str, der: &[u8]) -> SecretText {
+pub fn encode_pem(label: &str, der: &[u8]) -> SecretText {
     let mut pem = SecretText::new(String::with_capacity(2 * (der.len() + label.len()) + 64));
     pem.extend(["-----BEGIN ", label, "-----\n"]);
     for line in der.chunks(PEM_LINE_BYTES) {
@@ -102,7 +102,7 @@ pub(crate) fn encode_pem(label: &str, der: &[u8]) -> SecretText {
 /// Returns the label and the content of each PEM block, or `None` if one is malformed.
 ///
 /// Text between the blocks is ignored, and lines can have any length.
-pub(crate) fn decode_pem(text: &str) -> Option<Vec<(&str, Secret)>> {
+pub fn decode_pem(text: &str) -> Option<Vec<(&str, Secret)>> {
     let blocks = text.split("-----BEGIN ").skip(1).map(|block| {
         let (label, rest) = block.split_once("-----")?;
         let (content, end) = rest.split_once("-----END ")?;

@@ -26,7 +26,8 @@
 //! # Secrets in memory
 //! Keys on the heap are wiped when they are dropped. Ciphers also leave copies on the stack, so the
 //! caller overwrites [`STACK_BYTES`] or [`SLOW_STACK_BYTES`] after a call that uses key material.
-//! One thing cannot be wiped: the temporary numbers of [`backup()`] and [`restore`] for ECDSA and RSA.
+//! One thing cannot be wiped: the temporary numbers of [`backup()`] and [`restore`] for ECDSA and RSA,
+//! and those of [`ssh::import_private_key`] for RSA.
 
 mod backup;
 mod certificate;
@@ -47,6 +48,8 @@ mod private_key;
 mod public_key;
 mod rsa;
 mod signature;
+mod signer;
+pub mod ssh;
 mod symmetric;
 mod version;
 mod web_token;
@@ -55,7 +58,7 @@ pub use self::{
     backup::{Restored, backup, encode_backup, restore},
     certificate::{create_csr, with_certificate_chain},
     ciphertext::{Ciphertext, CiphertextFormat, Versioned},
-    encoding::{Secret, SecretText, decode_base64, format_id, parse_id, random_id},
+    encoding::{Secret, SecretText, decode_base64, decode_pem, encode_pem, format_id, parse_id, random_id},
     encryption::{CipherOptions, Encrypted, decrypt, encrypt},
     error::Error,
     export::{ExportKind, export, public_key, unwrap_key, wrap_for_import, wrap_key},
@@ -67,6 +70,7 @@ pub use self::{
     key_type::KeyType,
     rsa::{OaepHash, Padding, RsaScheme, SaltLength},
     signature::{Marshaling, Recoverable, SignOptions, Signed, sign, verify},
+    signer::SignatureAlgorithm,
     version::{StoredVersion, Version},
     web_token::JwtAlgorithm,
 };

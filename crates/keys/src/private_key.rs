@@ -150,7 +150,7 @@ pub(crate) fn rejected(reason: KeyRejected) -> Error {
     Error::Invalid(format!("error parsing asymmetric key: {reason}"))
 }
 
-fn curve(key_type: KeyType) -> &'static EcdsaSigningAlgorithm {
+pub(crate) fn curve(key_type: KeyType) -> &'static EcdsaSigningAlgorithm {
     match key_type {
         KeyType::EcdsaP384 => &signature::ECDSA_P384_SHA384_ASN1_SIGNING,
         KeyType::EcdsaP521 => &signature::ECDSA_P521_SHA512_ASN1_SIGNING,
