@@ -522,6 +522,9 @@ impl EntryFormatter<'_> {
                 out.name("redirect");
                 out.value(&Value::Bool(true));
             }
+            ResponseBody::Http(response) => {
+                out.object("data", |out| out.number("http_status_code", response.status.into()));
+            }
             // These hold no secrets that an operator could search for.
             ResponseBody::NoContent
             | ResponseBody::Raw(_)
@@ -543,6 +546,12 @@ impl EntryFormatter<'_> {
                         value => self.value(out, value),
                     }
                 }
+            });
+        }
+        if !logical.lease_id.is_empty() {
+            out.object("secret", |out| {
+                out.name("lease_id");
+                self.unhashed_text(out, context, &logical.lease_id);
             });
         }
         if !logical.warnings.is_empty() {

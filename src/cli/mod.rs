@@ -149,6 +149,8 @@ struct Command {
     pub takes_files: bool,
     /// Whether the arguments are the command line of another program. It must follow `--`.
     pub takes_command: bool,
+    /// Whether flags after the first argument are meant for another program.
+    pub passes_flags: bool,
     /// Exit code for invalid flags.
     pub usage_error_code: i32,
     /// The function that runs the command, in [`WithFlags`] or [`NoFlags`]. `None` for a group.
@@ -167,6 +169,7 @@ impl Command {
         takes_pairs: false,
         takes_files: false,
         takes_command: false,
+        passes_flags: false,
         usage_error_code: 1,
         run: None,
     };
@@ -412,7 +415,7 @@ fn split(args: &[String]) -> CommandLine {
     line.unknown = line.command.is_none();
     line.arguments = words[line.command.map_or(0, |command| command.name.split(' ').count())..].to_vec();
     // If `--` is missing, a `-h` for the other program must not end this one with success.
-    if line.command.is_some_and(|command| command.takes_command) {
+    if line.command.is_some_and(|command| command.takes_command || command.passes_flags) {
         line.help &= line.arguments.iter().take_while(|arg| *arg != "--").all(|arg| arg.starts_with('-'));
     }
     line
@@ -447,7 +450,7 @@ fn parse(command: &Command, invocation: &mut Invocation<'_, '_>, own: Option<&mu
             let usage = format!("{} {} {}", invocation.program.command(), command.name, command.arguments);
             return Err(invalid(format!("The options must be followed by -- and a command: {usage}")));
         }
-    } else {
+    } else if !command.passes_flags {
         warn_about_ignored_flags(command, &invocation.args, invocation.ui);
     }
     if format == Format::Raw && !command.has_raw_format() {

@@ -19,7 +19,7 @@ pub(crate) mod test_replica;
 #[cfg(test)]
 mod tests;
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use keystead_raft::Consensus;
 use keystead_storage::RecordKey;
@@ -48,12 +48,14 @@ use crate::{
     logical::{ApiError, record::Record},
     policy::PolicyCache,
     quota::{RATE_LIMITS_PATH, RateLimiter, Recount, rate_limit::RateLimits},
-    state::{LeaseLimits, MountCache, RecordCache, Transaction},
+    state::{LeaseLimits, MountCache, Preparation, RecordCache, Transaction},
     token::Unsealed,
 };
 
 /// The vault of one node: runs requests, and holds the caches that they need.
 pub struct Core {
+    /// This value, for slow work that a handler starts.
+    this: Weak<Self>,
     node: Arc<dyn Node>,
     settings: Settings,
     /// Requests run on this runtime. The cluster port, where forwarded requests come in, has
@@ -82,9 +84,12 @@ pub struct Core {
 
     // Positions of the leader's background work.
     lease_sweep: tokio::sync::Mutex<LeaseCleanup>,
+    lease_review: tokio::sync::Mutex<background::LeaseReview>,
     recount: tokio::sync::Mutex<Recount>,
     reencryption: tokio::sync::Mutex<Reencryption>,
     running_tasks: background::RunningTasks,
+    /// The gauges that engines have reported last.
+    engine_gauges: Mutex<Vec<metrics::Key>>,
 
     /// Warnings of the configuration, for `sys/seal-status`.
     warnings: Mutex<Vec<String>>,
@@ -97,7 +102,8 @@ impl Core {
     /// Outside of a runtime.
     pub fn new(node: Arc<dyn Node>, settings: Settings) -> Arc<Self> {
         let audit = Broker::new(settings.node_id.clone(), settings.audit.clone());
-        Arc::new(Self {
+        Arc::new_cyclic(|this| Self {
+            this: this.clone(),
             node,
             settings,
             runtime: tokio::runtime::Handle::current(),
@@ -117,9 +123,11 @@ impl Core {
             preparation_locks: RecordLocks::default(),
             uploads: Arc::new(tokio::sync::Semaphore::new(MAX_UPLOADS)),
             lease_sweep: tokio::sync::Mutex::default(),
+            lease_review: tokio::sync::Mutex::default(),
             recount: tokio::sync::Mutex::default(),
             reencryption: tokio::sync::Mutex::default(),
             running_tasks: Mutex::default(),
+            engine_gauges: Mutex::default(),
             warnings: Mutex::default(),
         })
     }
@@ -179,6 +187,14 @@ impl Core {
         self.policies.refresh();
         self.audit_table.clear();
         self.cors.clear();
+    }
+
+    /// Refuses work that calls another system in a drill, which may have the copy of a real vault.
+    fn check_may_call(&self, work: &Preparation) -> Result<(), ApiError> {
+        match self.settings.in_drill && !work.is_on_cpu() {
+            true => Err(ApiError::invalid("a node of a drill calls no other system")),
+            false => Ok(()),
+        }
     }
 
     /// The lease limits of mounts without their own.

@@ -3,14 +3,18 @@
 use super::sys::mount_settings;
 use crate::{
     auth,
-    engines::{cubbyhole::Cubbyhole, identity::IdentityEngine, kv_v1::KvV1, kv_v2::KvV2, transit::Transit},
+    engines::{
+        cubbyhole::Cubbyhole, identity::IdentityEngine, kv_v1::KvV1, kv_v2::KvV2, pki::Pki, ssh::Ssh,
+        totp::TotpEngine, transit::Transit,
+    },
     framework::{Access, AuthMethod, Engine, EngineRoute, help, route},
     logical::{ApiError, Operation, record::upgrade_needed},
     state::{MountEntry, MountTable},
 };
 
 /// All secrets engines.
-pub const ENGINES: &[&dyn Engine] = &[&Cubbyhole, &IdentityEngine, &KvV1, &KvV2, &Transit];
+pub const ENGINES: &[&dyn Engine] =
+    &[&Cubbyhole, &IdentityEngine, &KvV1, &KvV2, &Pki, &Ssh, &TotpEngine, &Transit];
 
 /// Engines that unit tests can enable. They are not in the plugin catalog.
 const TEST_ENGINES: &[&dyn Engine] = &[
@@ -18,6 +22,8 @@ const TEST_ENGINES: &[&dyn Engine] = &[
     &super::tests::mount_view::TaskEngine,
     #[cfg(test)]
     &super::tests::engine_routes::KeyEngine,
+    #[cfg(test)]
+    &super::tests::leases::engine::Users,
     #[cfg(test)]
     &crate::engines::example::Invitations,
 ];
@@ -37,7 +43,7 @@ pub const AUTH_METHODS: &[&dyn AuthMethod] = &[
 pub const BUILT_IN: [&str; 4] = ["cubbyhole", "identity", "system", "token"];
 
 /// Vault's other secrets engines. An error message names them.
-const MISSING_ENGINES: &str = "ad alicloud aws azure consul database gcp gcpkms keymgmt kmip kubernetes ldap mongodbatlas nomad openldap pki rabbitmq ssh terraform totp transform";
+const MISSING_ENGINES: &str = "ad alicloud aws azure consul database gcp gcpkms keymgmt kmip kubernetes ldap mongodbatlas nomad openldap rabbitmq terraform transform";
 
 /// Vault's other auth methods. An error message names them.
 const MISSING_METHODS: &str = "alicloud aws azure cf gcp github kerberos oci okta pcf radius saml";
@@ -186,15 +192,18 @@ mod tests {
 
     #[test]
     fn paths_without_a_token_are_listed_here() {
-        let mut open = Vec::new();
+        let (mut open, mut of_pki) = (Vec::new(), Vec::new());
         for description in engines().map(Engine::description) {
             for route in &description.routes {
                 match route.access {
                     Access::Token | Access::Sudo => {}
+                    Access::Public if description.name == "pki" => of_pki.push(route.path),
                     access => open.push((description.name, route.path, access)),
                 }
             }
         }
+        of_pki.sort_unstable();
+        assert_eq!(of_pki, public_paths_of_pki());
         let login = Access::Login;
         assert_eq!(
             open,
@@ -202,6 +211,8 @@ mod tests {
                 ("identity", "mfa/method/totp/self-enroll", Access::Public),
                 ("identity", "oidc/.well-known/openid-configuration", Access::Public),
                 ("identity", "oidc/.well-known/keys", Access::Public),
+                ("ssh", "public_key", Access::Public),
+                ("ssh", "verify", Access::Public),
                 ("approle", "login", login),
                 ("cert", "login", login),
                 ("jwt", "login", login),
@@ -219,6 +230,29 @@ mod tests {
                 ("userpass", "login/{username}", login)
             ]
         );
+    }
+
+    fn public_paths_of_pki() -> Vec<String> {
+        let crl = "crl crl/pem crl/delta crl/delta/pem";
+        let acme = "directory new-nonce renewal-info/{certificate_id} new-account revoke-cert account/{kid} \
+                    account/{kid}/orders key-change new-order orders order/{order_id} order/{order_id}/finalize \
+                    order/{order_id}/cert authorization/{auth_id} challenge/{auth_id}/{challenge_type}";
+        let mut all = Vec::new();
+        for (folder, paths) in [
+            ("", "ca ca/pem ca_chain issuers ocsp ocsp/*"),
+            ("", crl),
+            ("cert/", "ca ca/raw ca/raw/pem ca_chain crl delta-crl {serial} {serial}/raw {serial}/raw/pem"),
+            ("issuer/{issuer_ref}/", "json pem der crl/der crl/delta/der"),
+            ("issuer/{issuer_ref}/", crl),
+            ("acme/", acme),
+            ("roles/{role}/acme/", acme),
+            ("issuer/{issuer_ref}/acme/", acme),
+            ("issuer/{issuer_ref}/roles/{role}/acme/", acme),
+        ] {
+            all.extend(paths.split(' ').map(|path| format!("{folder}{path}")));
+        }
+        all.sort_unstable();
+        all
     }
 
     #[test]
@@ -240,7 +274,7 @@ mod tests {
     #[test]
     fn error_names_types_that_only_vault_has() {
         let engine = |name| engine_by_type(name).err().map(|error| error.to_string()).unwrap();
-        assert_eq!(engine("pki"), "\"pki\" is not supported yet");
+        assert_eq!(engine("nomad"), "\"nomad\" is not supported yet");
         assert_eq!(engine("system"), "mount type of \"system\" is not mountable");
         assert_eq!(engine("nosuch"), "plugin not found in the catalog: nosuch");
         let method = auth_method_by_type("github").err().map(|error| error.to_string());

@@ -9,5 +9,8 @@ pub mod example;
 pub mod identity;
 pub mod kv_v1;
 pub mod kv_v2;
+pub mod pki;
+pub mod ssh;
 pub mod tools;
+pub mod totp;
 pub mod transit;

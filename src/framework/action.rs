@@ -38,6 +38,7 @@ pub struct EngineAction {
     prepare: Option<Step<Preparation>>,
     exists: Option<Exists>,
     find_name: Option<FindName>,
+    returns_private_key: bool,
 }
 
 /// Declares a handler that runs on every unsealed node, without a lock and without a log entry.
@@ -54,6 +55,7 @@ pub fn reads<F: RequestFields>(
         prepare: None,
         exists: None,
         find_name: None,
+        returns_private_key: false,
     })
 }
 
@@ -67,6 +69,7 @@ pub fn writes<F: RequestFields>(
         prepare: None,
         exists: None,
         find_name: None,
+        returns_private_key: false,
     })
 }
 
@@ -91,11 +94,43 @@ impl EngineRoute {
         self
     }
 
+    /// Takes the body unparsed: see [`EngineRequest::raw_body`]. A longer one gets the status 413.
+    ///
+    /// Without a token, no body can have more than 64 KiB.
+    pub fn raw_body(mut self, max_bytes: usize) -> Self {
+        (self.raw.max_body, self.warns_of_unknown_fields) = (Some(max_bytes), false);
+        self
+    }
+
+    /// Takes the final `*` of the path as data, such as Base64: see [`EngineRequest::raw_rest`].
+    pub fn raw_rest(mut self) -> Self {
+        debug_assert!(self.access == route::Access::Public, "policies do not see a raw rest");
+        self.raw.rest = true;
+        self
+    }
+
+    /// Takes these headers, in lower case, and the method. The mount needs no tuning for them.
+    ///
+    /// See [`EngineRequest::header`] and [`EngineRequest::is_head`].
+    pub fn headers(mut self, names: &'static [&'static str]) -> Self {
+        self.raw.headers = Some(names);
+        self
+    }
+
     /// Adds a check whether the object in the path exists. It runs before the policy check.
     ///
     /// If the object does not exist, a POST needs the capability `create` instead of `update`.
     pub fn exists(mut self, exists: Exists) -> Self {
         self.action.exists = Some(exists);
+        self
+    }
+
+    /// Keeps the response out of the Raft log and of snapshots, unless the client has it wrapped.
+    ///
+    /// Only the id of the request is stored. If the response is lost, as in a failover, the client
+    /// gets the status 409 (503 for a GET), and the request does not run again.
+    pub fn returns_private_key(mut self) -> Self {
+        self.action.returns_private_key = true;
         self
     }
 
@@ -162,6 +197,9 @@ impl EngineRoute {
 pub fn dispatch(routes: &[EngineRoute], request: &EngineRequest<'_>, view: &mut MountView) -> HandlerResult {
     let route = route::find(routes, request.path, request.operation())?;
     let request = EngineRequest { route: route.path, ..*request };
+    if route.action.returns_private_key {
+        view.txn.omit_response(request.operation());
+    }
     if let Some(prepare) = route.action.prepare {
         view.prepare(|view| prepare(&request, view))?;
     }

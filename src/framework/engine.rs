@@ -1,17 +1,23 @@
 //! The trait of secrets engines, and the request that they get.
 
+use percent_encoding::percent_decode_str;
 use serde::Serialize;
 use serde_json::{Map, Value};
 
 use super::{EngineRoute, MountView, dispatch, route};
 use crate::{
     config::LockoutConfig,
-    logical::{ApiError, HandlerResult, Operation, Request, RequestPath, ResponseBody},
-    policy::{Acl, AclRequest, Capability},
+    lease::secret::{LeaseTerms, SecretLease},
+    logical::{ApiError, HandlerResult, METHOD_HEADER, Operation, Request, RequestPath, ResponseBody},
+    policy::{Acl, AclDecision, AclRequest, Capability},
     secret::{SecretBytes, SecretString},
     state::{LeaseLimits, ListEntry, MountEntry},
     token::{TokenHash, TokenRecord, Unsealed, token_hash},
 };
+
+/// Returns the `deny` that holds for a path below a mount, although it has another name of the object.
+pub type FindDenial =
+    for<'a> fn(&'a Acl, &MountEntry, &str, &mut MountView) -> Result<Option<AclDecision<'a>>, ApiError>;
 
 /// The names, help text and paths of an engine or auth method.
 pub struct Description {
@@ -50,6 +56,11 @@ pub trait Engine: Sync {
         None
     }
 
+    /// Tells `sys/capabilities` about the denials that the engine enforces itself.
+    fn denials(&self) -> Option<FindDenial> {
+        None
+    }
+
     /// Changes the option `version` of a KV mount.
     ///
     /// # Errors
@@ -69,12 +80,47 @@ pub trait Engine: Sync {
         Err(ApiError::invalid("unknown task"))
     }
 
+    /// Revokes the secret of a lease from [`MountView::lease`]. It runs like [`run_task`](Self::run_task).
+    ///
+    /// It must succeed if the secret is gone, or was never created.
+    ///
+    /// # Errors
+    /// It then runs again later. Operators and clients see the text, so it must have no secret.
+    fn revoke_lease(&self, _lease: &SecretLease, _view: &mut MountView) -> Result<(), ApiError> {
+        Err(ApiError::invalid("this engine has no leases"))
+    }
+
+    /// Returns the terms for a renewal, such as those that the role has now. An error refuses it.
+    fn renewal_terms(&self, lease: &SecretLease, _view: &mut MountView) -> Result<LeaseTerms, ApiError> {
+        Ok(lease.terms.clone())
+    }
+
+    /// Extends a secret until `lease.expires_ms`. It runs like a handler, and an error refuses the renewal.
+    ///
+    /// The lease counts from the end of slow work. So add a minute to an expiry in another system.
+    fn renew_lease(&self, _lease: &SecretLease, _view: &mut MountView) -> Result<(), ApiError> {
+        Ok(())
+    }
+
     /// The tasks that destroy something for good: the first part of the name, and what is lost.
     ///
     /// After a restore or a recovery, such a task waits for its whole period again. Messages put the
     /// second part of its name behind the text, as in `the key payments`.
     fn destructive_tasks(&self) -> &'static [(&'static str, &'static str)] {
         &[]
+    }
+
+    /// What an operator must know after a snapshot restore or a recovery, for each mount.
+    fn restore_warning(&self) -> Option<&'static str> {
+        None
+    }
+
+    /// Returns gauges about the records of a mount. The leader asks every few seconds.
+    ///
+    /// # Errors
+    /// When the state cannot be read.
+    fn gauges(&self, _view: &mut MountView) -> Result<Vec<(metrics::Key, f64)>, ApiError> {
+        Ok(Vec::new())
     }
 
     /// Deletes some records that are no longer needed. Returns true if there may be more.
@@ -149,6 +195,29 @@ impl<'a> EngineRequest<'a> {
         let param = route::params(self.route, self.path).find(|(param, _)| *param == name);
         debug_assert!(param.is_some(), "{} has no {name}", self.route);
         param.map_or("", |(_, value)| value)
+    }
+
+    /// Returns the body of a route with [`raw_body`](EngineRoute::raw_body).
+    pub fn raw_body(&self) -> Vec<u8> {
+        self.original.raw_body()
+    }
+
+    /// Returns the final `*` of a route with [`raw_rest`](EngineRoute::raw_rest), with all its slashes.
+    pub fn raw_rest(&self) -> String {
+        let sent = self.original.uri.split('?').next().unwrap_or_default();
+        let before = self.path.strip_suffix(self.param("path")).unwrap_or_default();
+        let before = format!("/v1/{}{before}", self.mount.path);
+        percent_decode_str(sent).decode_utf8_lossy().strip_prefix(&before).unwrap_or_default().to_owned()
+    }
+
+    /// Returns a header that the route has named in [`headers`](EngineRoute::headers).
+    pub fn header(&self, name: &str) -> Option<&'a str> {
+        self.original.header(name)
+    }
+
+    /// Whether a read has the method HEAD. Only a route with [`headers`](EngineRoute::headers) knows it.
+    pub fn is_head(&self) -> bool {
+        self.header(METHOD_HEADER) == Some("HEAD")
     }
 
     /// Whether the caller has a capability on another path below the mount.

@@ -77,6 +77,17 @@ impl Omitted {
     }
 }
 
+/// The parts of an HTTP request that the route of an engine takes unparsed.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct RawHttp {
+    /// The limit of the body in bytes, if the route takes it.
+    pub max_body: Option<usize>,
+    /// Whether the final `*` of the path is data, which may have empty segments.
+    pub rest: bool,
+    /// The lower-case names of the headers. With `Some`, the route also gets the method.
+    pub headers: Option<&'static [&'static str]>,
+}
+
 /// A function that handles requests, with the fields that it takes.
 #[derive(Clone, Copy)]
 pub struct Handler<A> {
@@ -120,6 +131,8 @@ pub struct Route<A> {
     pub further_rights: &'static [Also],
     /// What a write does with the fields that it lacks.
     pub omitted: Omitted,
+    /// What it takes unparsed.
+    pub raw: RawHttp,
 }
 
 /// Declares an endpoint.
@@ -141,6 +154,7 @@ pub fn route<A>(
         works_without_quorum: false,
         further_rights: &[],
         omitted: Omitted::Kept,
+        raw: RawHttp::default(),
     }
 }
 

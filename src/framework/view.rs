@@ -99,6 +99,25 @@ impl<'a> MountView<'a> {
         self.txn.unbind_all();
     }
 
+    /// Runs `read`. Neither the commit nor slow work depends on the records that it reads.
+    ///
+    /// It is for walks through many records. They may be from different points in time.
+    pub fn without_dependency<T>(&mut self, read: impl FnOnce(&mut MountView) -> T) -> T {
+        let Self { unsealed, mount, root, hsms, .. } = *self;
+        let owner = self.owner.clone();
+        self.txn.without_dependency(|txn| read(&mut MountView { txn, unsealed, mount, root, owner, hsms }))
+    }
+
+    /// Returns the cluster time of the latest snapshot restore or recovery. 0 if there was none.
+    pub fn restored_ms(&mut self) -> Result<u64, ApiError> {
+        crate::state::restores::latest_ms(self.txn)
+    }
+
+    /// Returns the path of the mount, for log events and metrics.
+    pub fn mount_path(&self) -> &'a str {
+        &self.mount.path
+    }
+
     /// Like [`get`](Self::get), but decrypts and parses the record only once for each change.
     ///
     /// The value is never stale. It is dropped when the node is sealed.
@@ -175,6 +194,13 @@ impl<'a> MountView<'a> {
         Task::new(at_ms, name, self.now_ms()).schedule(self.mount.id, self.txn)
     }
 
+    /// Like [`schedule`](Self::schedule), for a task that calls `server`. It waits for no other server.
+    pub fn schedule_call(&mut self, server: &str, at_ms: u64, task: &[&str]) -> Result<(), ApiError> {
+        let mut task = Task::new(at_ms, task.iter().map(|part| (*part).to_owned()).collect(), self.now_ms());
+        task.queue = Some(server.to_owned());
+        task.schedule(self.mount.id, self.txn)
+    }
+
     /// Returns the time to which a restore has postponed a destructive task, if it has.
     ///
     /// See [`Engine::destructive_tasks`](super::Engine::destructive_tasks).
@@ -216,6 +242,11 @@ impl<'a> MountView<'a> {
         self.txn.prepared(self.root)
     }
 
+    /// Sends a `reads` request to the leader, before it does costly work for a write.
+    pub fn require_leader(&self) -> Result<(), ApiError> {
+        if self.txn.is_local_read { Err(ApiError::LeaderOnly) } else { Ok(()) }
+    }
+
     /// Keeps the writes so far: they are committed even if the request fails later.
     ///
     /// It has no effect in a task: a task that fails writes nothing.
@@ -226,9 +257,21 @@ impl<'a> MountView<'a> {
     /// Commits the writes so far, and runs the request again. Returns the error that ends this run.
     ///
     /// It is for an intent that must be stored before [slow work](Self::prepare) changes another
-    /// server. Only for `writes` handlers. The request uses a token with a use limit twice.
+    /// server. Only for `writes` handlers and tasks.
     pub fn commit_and_run_again(&mut self) -> ApiError {
         self.txn.commit_and_run_again()
+    }
+
+    /// Commits an intent, awaits `call`, and runs the handler or task again. Returns the error that ends this run.
+    ///
+    /// In the next run, [`try_prepared`](Self::try_prepared) has the result. Unlike other slow work,
+    /// the call is never repeated, so that run must check that the intent is still stored. After a
+    /// failover there is no result, and a task must complete or undo the intent.
+    pub fn commit_and_call<T: Send + Sync + 'static>(
+        &mut self,
+        call: impl Future<Output = T> + Send + 'static,
+    ) -> ApiError {
+        self.txn.commit_and_call(self.root, Preparation::new(async { Ok(call.await) }))
     }
 
     /// Counts or logs a change once it is committed. A handler itself may run several times.

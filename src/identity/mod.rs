@@ -35,7 +35,7 @@ pub use self::{
     mfa::{Enforcement, EnforcementFields, MfaConfig, MfaMethod, MfaSecrets},
     store::{Kind, Store, fold_alias},
     templates::TemplateValue,
-    totp::{TotpSecret, TotpSettings},
+    totp::{TotpSecret, TotpSettings, barcode},
 };
 use crate::{logical::Auth, token::normalize_names};
 

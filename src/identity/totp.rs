@@ -5,7 +5,7 @@ use bincode::{Decode, Encode};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use qrcode::{Color, QrCode};
 use serde_json::{Map, Value};
-use totp_rs::{Algorithm, Builder, Secret};
+use totp_rs::{Algorithm, Builder, Secret, Totp};
 use zeroize::Zeroizing;
 
 use super::MfaMethod;
@@ -20,6 +20,7 @@ const MAX_DOUBLINGS: u32 = 7;
 const QUIET_ZONE: usize = 4;
 /// The characters that are escaped in a URL.
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+const ESCAPED_IN_ACCOUNT: &AsciiSet = &ESCAPED.remove(b'@').remove(b'+');
 
 /// How codes are computed. An authenticator app keeps the settings of its enrolment.
 #[derive(Clone, Encode, Decode)]
@@ -30,6 +31,37 @@ pub struct TotpSettings {
     pub digits: u8,
     /// Lifetime of a code in seconds. Not 0.
     pub period_s: u64,
+}
+
+impl TotpSettings {
+    /// Returns the generator of the codes of a key. It accepts codes up to `skew` periods away.
+    pub fn totp(&self, key: &[u8], skew: u16) -> Totp {
+        let algorithm = match self.algorithm.as_str() {
+            "SHA256" => Algorithm::SHA256,
+            "SHA512" => Algorithm::SHA512,
+            _ => Algorithm::SHA1,
+        };
+        Builder::new()
+            .with_algorithm(algorithm)
+            .with_digits(self.digits)
+            .with_skew(skew)
+            .with_step_duration(self.period_s)
+            .with_secret(Secret::from(key))
+            .build_noncompliant()
+    }
+
+    /// Returns the URL from which an authenticator app takes a key and these settings.
+    pub fn url(&self, key: &[u8], issuer: &str, account: &str) -> String {
+        let Self { algorithm, digits, period_s } = self;
+        let issuer = utf8_percent_encode(issuer, ESCAPED).to_string();
+        let account = utf8_percent_encode(account, ESCAPED_IN_ACCOUNT);
+        let secret = Zeroizing::new(Secret::from(key).to_base32());
+        format!(
+            "otpauth://totp/{issuer}:{account}?algorithm={algorithm}&digits={digits}&issuer={issuer}\
+             &period={period_s}&secret={}",
+            secret.as_str()
+        )
+    }
 }
 
 /// The secret that an entity shares with its authenticator app.
@@ -67,19 +99,7 @@ impl TotpSecret {
                 self.locked_until_s - now_s
             ));
         }
-        let algorithm = match self.settings.algorithm.as_str() {
-            "SHA256" => Algorithm::SHA256,
-            "SHA512" => Algorithm::SHA512,
-            _ => Algorithm::SHA1,
-        };
-        let totp = Builder::new()
-            .with_algorithm(algorithm)
-            .with_digits(self.settings.digits)
-            .with_skew(method.skew)
-            .with_step_duration(period_s)
-            .with_secret(Secret::from(&self.key[..]))
-            .build_noncompliant();
-        match totp.check(code, now_s) {
+        match self.settings.totp(&self.key, method.skew).check(code, now_s) {
             Some(period) if period > self.last_used => {
                 (self.last_used, self.failures) = (period, 0);
                 Ok(())
@@ -100,14 +120,7 @@ impl TotpSecret {
 
     /// Returns `url` and `barcode` for an authenticator app. Both contain the secret.
     pub fn enrolment(&self, method: &MfaMethod, account: &str) -> Result<Map<String, Value>, ApiError> {
-        let TotpSettings { algorithm, digits, period_s } = &self.settings;
-        let issuer = utf8_percent_encode(&method.issuer, ESCAPED).to_string();
-        let secret = Zeroizing::new(Secret::from(&self.key[..]).to_base32());
-        let url = format!(
-            "otpauth://totp/{issuer}:{account}?algorithm={algorithm}&digits={digits}&issuer={issuer}\
-             &period={period_s}&secret={}",
-            secret.as_str()
-        );
+        let url = self.settings.url(&self.key, &method.issuer, account);
         let barcode =
             if method.qr_size == 0 { String::new() } else { barcode(&url, method.qr_size as usize)? };
         Ok(json::object([("barcode", barcode.into()), ("url", url.into())]))
@@ -115,7 +128,7 @@ impl TotpSecret {
 }
 
 /// Returns a QR code as a PNG image in Base64. It is larger than `size` pixels if it has to be.
-fn barcode(text: &str, size: usize) -> Result<String, ApiError> {
+pub fn barcode(text: &str, size: usize) -> Result<String, ApiError> {
     let code = QrCode::new(text).map_err(|error| ApiError::internal("encoding a barcode", &error))?;
     let (width, colors) = (code.width(), code.into_colors());
     let size = size.max(width + 2 * QUIET_ZONE);

@@ -1,4 +1,4 @@
-//! Leases: when tokens expire, and how they are revoked by prefix.
+//! Leases: when tokens expire, and how they are revoked by prefix. [`secret`] has those of secrets.
 //!
 //! Each lease has a record at `lease/<path of the request that created it>/<id>`, so that all
 //! leases of a path can be listed and revoked together. Another record, `due/<minute>/<id>`, says
@@ -9,11 +9,14 @@
 //! Revoking a prefix is a single small write, too: a `Revocation` invalidates all tokens that were
 //! created below the prefix until then. Their records are deleted in the background.
 
+pub mod secret;
+
 use std::collections::BTreeMap;
 
 use bincode::{Decode, Encode};
 use keystead_storage::{Child, EncryptedState, FolderKey, RecordKey};
 
+use self::secret::{SecretLease, Stage};
 use super::{
     logical::record::record,
     token::{self, TokenHash, TokenRecord, Unsealed},
@@ -21,7 +24,7 @@ use super::{
 use crate::{
     barrier::MountId,
     logical::{ApiError, HandlerResult, ResponseBody},
-    state::{Transaction, storage_error},
+    state::{Transaction, storage_error, tasks},
 };
 
 /// The name of the policy of wrapping tokens.
@@ -189,7 +192,8 @@ fn wider_prefix(prefix: &str) -> &str {
     }
 }
 
-fn is_below(path: &str, prefix: &str) -> bool {
+/// Whether a path is `prefix` itself, or in that folder.
+pub(crate) fn is_below(path: &str, prefix: &str) -> bool {
     path.strip_prefix(prefix).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
@@ -280,9 +284,10 @@ impl LeaseCleanup {
     }
 }
 
-/// Returns the lease with this lease id, such as `auth/userpass/login/x/h..`.
+/// Returns the lease of a token by its id, such as `auth/userpass/login/x/h..`.
 pub(crate) fn find(id: &str, txn: &mut Transaction) -> Result<Option<Lease>, ApiError> {
-    txn.load(&path_below(id))
+    let path = path_below(id);
+    if path.last().and_then(|name| secret::key_of(name)).is_some() { Ok(None) } else { txn.load(&path) }
 }
 
 /// Handles `sys/leases/revoke-prefix`: revokes a lease, or all leases below a prefix.
@@ -296,11 +301,12 @@ pub(crate) fn revoke_prefix(prefix: &str, txn: &mut Transaction) -> HandlerResul
     {
         token::revoke(txn, hash, &record)?;
     }
+    SecretLease::find(prefix, txn)?.map_or(Ok(()), |mut lease| lease.end(txn))?;
     revoke_below(prefix, txn)?;
     Ok(ResponseBody::NoContent)
 }
 
-/// Revokes all tokens that were created below a path prefix until now.
+/// Revokes all tokens and secrets that were created below a path prefix until now.
 ///
 /// Their records are deleted later.
 pub(crate) fn revoke_below(prefix: &str, txn: &mut Transaction) -> Result<(), ApiError> {
@@ -312,6 +318,7 @@ pub(crate) fn revoke_below(prefix: &str, txn: &mut Transaction) -> Result<(), Ap
         ));
     }
     all.0.push(Revocation { prefix: prefix.to_owned(), at_ms: txn.now_ms(), cleared: false });
+    txn.after_commit(tasks::wake);
     all.store(txn)
 }
 
@@ -472,6 +479,13 @@ fn revoke_lease(
     let invalid = |error: &dyn std::fmt::Display| ApiError::internal("listing leases", error);
     let (mount, path) = unsealed.barrier.open_path(key.as_bytes()).map_err(|error| invalid(&error))?;
     let path: Vec<&str> = path.iter().map(String::as_str).collect();
+    // A log entry could not depend on all the leases that a step skips.
+    if !txn.without_dependency(|txn| is_covered(&path, at_ms, txn))? {
+        return Ok(false);
+    }
+    if let Some(key) = path.last().and_then(|name| secret::key_of(name)) {
+        return SecretLease::load(key, txn)?.map_or(Ok(()), |mut lease| lease.end(txn)).map(|()| true);
+    }
     let Some(Lease::Token(hash)) = txn.load(&path)? else { return Ok(false) };
     let Some(record) = txn.load::<TokenRecord>(&["token", &hex::encode(hash)])? else {
         txn.delete(mount, &path)?;
@@ -482,6 +496,18 @@ fn revoke_lease(
     }
     token::revoke(txn, hash, &record)?;
     Ok(true)
+}
+
+/// Whether a revocation at `at_ms` has yet to end the lease with this storage path.
+fn is_covered(path: &[&str], at_ms: u64, txn: &mut Transaction) -> Result<bool, ApiError> {
+    if let Some(key) = path.last().and_then(|name| secret::key_of(name)) {
+        return Ok(SecretLease::load(key, txn)?.is_some_and(|lease| match lease.stage {
+            Stage::Pending | Stage::Active => lease.issued_ms <= at_ms,
+            Stage::Ended(ended_ms) => ended_ms < at_ms,
+        }));
+    }
+    let Some(Lease::Token(hash)) = txn.load(path)? else { return Ok(false) };
+    Ok(txn.load::<TokenRecord>(&token::path_of(hash))?.is_none_or(|record| record.created_ms <= at_ms))
 }
 
 #[cfg(test)]

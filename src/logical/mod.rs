@@ -13,6 +13,7 @@ pub mod go_json;
 pub mod json;
 mod page;
 mod path;
+mod raw_http;
 pub mod record;
 mod request;
 mod response;
@@ -30,6 +31,7 @@ pub use self::{
     glob::glob_matches,
     page::Page,
     path::{RequestPath, RequestPathError, segments},
+    raw_http::{HttpResponse, METHOD_HEADER},
     request::{Operation, Request, new_request_id, not_enough_memory, parse_body, parse_query},
     response::{
         Auth, Download, HandlerResult, HealthState, KvVersion, Logical, Response, ResponseBody, WrapInfo,

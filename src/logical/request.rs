@@ -96,8 +96,10 @@ pub struct Request {
     ///
     /// Such a request needs no token, and may use internal paths.
     pub internal: bool,
-    /// The headers that audit devices record, with lower-case names.
+    /// The headers that audit devices record or that the route asks for, with lower-case names.
     pub headers: Vec<(String, String)>,
+    /// The limit of the body in bytes, if the route takes it unparsed. It is not forwarded.
+    pub max_raw_body: Option<usize>,
 }
 
 /// Overwrites the strings in the fields, because they can be secrets.
@@ -157,6 +159,7 @@ impl Request {
             retry: false,
             internal: false,
             headers: Vec::new(),
+            max_raw_body: None,
         }
     }
 
@@ -209,6 +212,7 @@ impl Request {
             retry: wire.retry,
             internal: wire.internal,
             headers: wire.headers,
+            max_raw_body: None,
         })
     }
 }

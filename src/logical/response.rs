@@ -11,8 +11,8 @@ use serde_json::{Map, Value};
 use tokio::sync::mpsc;
 
 use super::{
-    ApiError, json,
-    record::{Record, record},
+    ApiError, HttpResponse, Operation, json,
+    record::{Record, record, upgrade_needed},
 };
 use crate::secret::{SecretBytes, SecretString};
 
@@ -62,6 +62,8 @@ pub enum ResponseBody {
         /// The text.
         body: String,
     },
+    /// Bytes with their own status and headers.
+    Http(HttpResponse),
     /// A streamed response.
     Download(Download),
     /// A redirect.
@@ -291,6 +293,7 @@ impl fmt::Debug for ResponseBody {
             Self::Raw(_) => "Raw(..)",
             Self::Health { .. } => "Health { .. }",
             Self::Text { .. } => "Text { .. }",
+            Self::Http(_) => "Http(..)",
             Self::Download(_) => "Download(..)",
             Self::Redirect { .. } => "Redirect { .. }",
         })
@@ -355,6 +358,7 @@ impl ResponseBody {
             Self::Raw(_)
             | Self::Health { .. }
             | Self::Text { .. }
+            | Self::Http(_)
             | Self::Download(_)
             | Self::Redirect { .. } => {}
         }
@@ -385,6 +389,8 @@ enum WireBody {
     Text { content_type: String, body: String },
     Redirect { location: String },
     WithStatus(u16, WireLogical),
+    // `to_wire` refuses it while a member cannot read it.
+    Http { status: u16, headers: Vec<(String, String)>, body: Vec<u8> },
 }
 
 #[derive(Encode, Decode)]
@@ -401,7 +407,7 @@ record!(WireResponse);
 impl Response {
     /// Encodes the response to a forwarded request, for a cluster at `feature_level`.
     pub fn encode(&self, feature_level: u32) -> Result<SecretBytes, ApiError> {
-        WireResponse { id: self.id.0, result: self.to_wire() }.to_bytes(feature_level)
+        WireResponse { id: self.id.0, result: self.to_wire(feature_level)? }.to_bytes(feature_level)
     }
 
     /// Decodes a response from [`Response::encode`].
@@ -414,7 +420,23 @@ impl Response {
     ///
     /// A repeated request then gets the same response.
     pub fn encode_result(&self, feature_level: u32) -> Result<SecretBytes, ApiError> {
-        self.to_wire().to_bytes(feature_level)
+        self.to_wire(feature_level)?.to_bytes(feature_level)
+    }
+
+    /// Returns what is stored in place of a response with a private key. `None` if it has no data.
+    pub fn without_data(&self, operation: Operation) -> Option<Self> {
+        const LOST: &str = "the request was executed, but its response was lost; it is not stored, because it \
+                            can have a private key: send a new request";
+        match &self.result {
+            Err(_) | Ok(ResponseBody::NoContent | ResponseBody::Logical(Logical { data: None, .. })) => None,
+            // A read is safe to repeat, and clients do that by themselves after the status 503.
+            Ok(_) if operation == Operation::Read => {
+                Some(Self { id: self.id, result: Err(ApiError::Busy(LOST.to_owned())) })
+            }
+            Ok(_) => {
+                Some(Self { id: self.id, result: Err(ApiError::OutcomeUnknownBecause(LOST.to_owned())) })
+            }
+        }
     }
 
     /// Decodes a response from [`Response::encode_result`].
@@ -422,8 +444,11 @@ impl Response {
         Self::from_wire(id, WireResult::from_bytes(bytes)?)
     }
 
-    fn to_wire(&self) -> WireResult {
-        WireResult(self.result.as_ref().map(encode_body).map_err(Clone::clone))
+    fn to_wire(&self, feature_level: u32) -> Result<WireResult, ApiError> {
+        if matches!(self.result, Ok(ResponseBody::Http(_))) && feature_level < HttpResponse::FEATURE_LEVEL {
+            return Err(upgrade_needed(feature_level, HttpResponse::FEATURE_LEVEL));
+        }
+        Ok(WireResult(self.result.as_ref().map(encode_body).map_err(Clone::clone)))
     }
 
     fn from_wire(id: RequestId, wire: WireResult) -> Result<Self, ApiError> {
@@ -471,6 +496,9 @@ fn encode_body(body: &ResponseBody) -> WireBody {
         ResponseBody::Text { content_type, body } => {
             WireBody::Text { content_type: content_type.clone(), body: body.clone() }
         }
+        ResponseBody::Http(HttpResponse { status, headers, body }) => {
+            WireBody::Http { status: *status, headers: headers.clone(), body: body.to_vec() }
+        }
         ResponseBody::Redirect { location } => WireBody::Redirect { location: location.clone() },
     }
 }
@@ -500,6 +528,9 @@ fn decode_body(body: WireBody) -> HandlerResult {
         WireBody::Raw(body) => ResponseBody::Raw(body),
         WireBody::Health { state, code, body } => ResponseBody::Health { state, code, body },
         WireBody::Text { content_type, body } => ResponseBody::Text { content_type, body },
+        WireBody::Http { status, headers, body } => {
+            HttpResponse { status, headers, body: body.into() }.into()
+        }
         WireBody::Redirect { location } => ResponseBody::Redirect { location },
     })
 }
@@ -544,6 +575,14 @@ mod tests {
         round_trip(Ok(ResponseBody::Redirect { location: "https://a".to_owned() }));
         round_trip(Err(ApiError::NoRoute("x".to_owned())));
         round_trip(Err(ApiError::UnsupportedPath { authenticated: true }));
+    }
+
+    #[test]
+    fn raw_responses_are_sent_only_to_nodes_that_know_them() {
+        let raw = HttpResponse::new(201, "application/pkix-crl", vec![0, 255]).header("Link", "<a>");
+        let response = Response { id: RequestId([7; 16]), result: Ok(raw.into()) };
+        assert_eq!(response.encode(4).err(), Some(upgrade_needed(4, 5)));
+        assert_eq!(Response::decode(&response.encode(5).unwrap()), Ok(response));
     }
 
     #[test]

@@ -494,6 +494,7 @@ async fn run_background_work(node: Weak<VaultNode>, mut stopping: watch::Receive
     const IDLE: Duration = Duration::from_secs(5);
     const SHORTEST: Duration = Duration::from_millis(1);
     const LONGEST: Duration = Duration::from_millis(20);
+    let mut wake_calls = crate::state::tasks::wake_calls();
     loop {
         let began = Instant::now();
         let Some(node_now) = node.upgrade() else { return };
@@ -506,11 +507,13 @@ async fn run_background_work(node: Weak<VaultNode>, mut stopping: watch::Receive
                 // longer, so there are fewer steps.
                 Ok(crate::core::Progress::More) => began.elapsed().clamp(SHORTEST, LONGEST),
                 // This node is not the leader, is sealed, or has no quorum.
-                Ok(crate::core::Progress::Done) | Err(_) => IDLE,
+                Ok(crate::core::Progress::Done) | Err(_) => core.idle_time(),
             },
         };
-        if !sleep_while_running(&mut stopping, wait).await {
-            return;
+        let pause = began.elapsed().clamp(SHORTEST, LONGEST);
+        tokio::select! {
+            is_running = sleep_while_running(&mut stopping, wait) => if !is_running { return },
+            _ = wake_calls.changed() => tokio::time::sleep(pause).await,
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Lease count quotas (`sys/quotas/lease-count`), which limit the number of tokens.
+//! Lease count quotas (`sys/quotas/lease-count`), which limit the number of tokens and leased secrets.
 //!
 //! A token that a quota counts has a record in the folder of that quota. It is written and deleted
 //! together with the other records of the token. The state knows the number of records in a folder,
@@ -86,6 +86,11 @@ impl LeaseQuotas {
         most_specific(&self.quotas, |quota| &quota.scope, &record.path, record.login_role())
     }
 
+    /// Returns the id of the quota that counts the leases of the secrets from `path`.
+    pub(crate) fn quota_for_secret(&self, path: &str) -> Option<QuotaId> {
+        most_specific(&self.quotas, |quota| &quota.scope, path, None).map(|quota| quota.id)
+    }
+
     /// Returns the id of the quota that counts a token. `None` if no quota applies to the token.
     /// It is also `None` if the auth method is disabled, which makes the token invalid.
     pub(crate) fn quota_for(&self, record: &TokenRecord, mounts: &MountTable) -> Option<QuotaId> {
@@ -158,6 +163,25 @@ impl LeaseCounter {
     pub fn check(&self, record: &TokenRecord, txn: &mut Transaction) -> Result<Option<QuotaId>, ApiError> {
         let Some(quotas) = self.quotas(txn)? else { return Ok(None) };
         let Some(quota) = quotas.applicable(record) else { return Ok(None) };
+        self.admit(quota, &record.path, record.token_type != TokenType::Batch, txn)
+    }
+
+    /// Like [`check`](Self::check), for the lease of a secret from `path`.
+    pub fn check_secret(&self, path: &str, txn: &mut Transaction) -> Result<Option<QuotaId>, ApiError> {
+        let Some(all) = self.quotas(txn)? else { return Ok(None) };
+        let Some(quota) = most_specific(&all.quotas, |quota| &quota.scope, path, None) else {
+            return Ok(None);
+        };
+        self.admit(quota, path, true, txn)
+    }
+
+    fn admit(
+        &self,
+        quota: &LeaseQuota,
+        path: &str,
+        is_counted: bool,
+        txn: &mut Transaction,
+    ) -> Result<Option<QuotaId>, ApiError> {
         let mut pending = self.pending.lock();
         let creating = pending.get(&quota.id).copied().unwrap_or(0);
         // A token that was just written may be counted twice for a moment. None is missed.
@@ -169,14 +193,14 @@ impl LeaseCounter {
                     quota = quota.name,
                     max_leases,
                     times,
-                    "refused new tokens: a lease count quota is exceeded"
+                    "refused new leases: a lease count quota is exceeded"
                 );
             }
             metrics::counter!("keystead_quota_lease_count_violations_total", "name" => quota.name.clone())
                 .increment(1);
-            return Err(ApiError::TooManyLeases { path: record.path.clone() });
+            return Err(ApiError::TooManyLeases { path: path.to_owned() });
         }
-        if record.token_type == TokenType::Batch {
+        if !is_counted {
             return Ok(None);
         }
         pending.insert(quota.id, creating + 1);

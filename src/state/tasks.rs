@@ -4,13 +4,17 @@
 //! disabled, and is deleted with it.
 //!
 //! - `/tasks/<id>`: the [`Task`]. The id is a hash of its name.
-//! - `/due/<3 days>/<9 minutes>/<second>/<id>`: an empty entry of the index by time.
+//! - `/due/<3 days>/<9 minutes>/<second>/<id>`: an empty entry of the index by time. A task
+//!   with a queue has it below `/due/queues/<hash of the queue>` instead.
 //!
 //! Storage does not sort names by their plaintext, so the index is a tree of small folders. A search
 //! for due tasks reads no task that is due later. The two top folders have a slash in their names, so
 //! no request path can reach them.
 
+use std::sync::LazyLock;
+
 use bincode::{Decode, Encode};
+use tokio::sync::watch;
 
 use super::{Transaction, restores};
 use crate::{
@@ -23,10 +27,23 @@ use crate::{
 
 pub(super) const TASKS: &str = "/tasks";
 const DUE: &str = "/due";
+const QUEUES: &str = "queues";
 /// The folders of the index are named by the time in seconds, shifted right by these bits.
 const SHIFTS: [u32; 3] = [18, 9, 0];
 /// Waiting period after a restore for a destructive task that had none: 30 days, in milliseconds.
 const WAIT_AFTER_RESTORE_MS: u64 = 30 * 86_400_000;
+
+static WAKE: LazyLock<watch::Sender<()>> = LazyLock::new(watch::Sender::default);
+
+/// Makes the background work take its next step now.
+pub fn wake() {
+    WAKE.send_replace(());
+}
+
+/// Returns a channel that changes with each call of [`wake`].
+pub fn wake_calls() -> watch::Receiver<()> {
+    WAKE.subscribe()
+}
 
 /// A scheduled task of a mount.
 #[derive(Debug, PartialEq, Eq, Encode, Decode)]
@@ -41,6 +58,18 @@ pub struct Task {
     scheduled_ms: u64,
     /// Time from then until its first run, in milliseconds.
     wait_ms: u64,
+    /// The name of its queue. It waits only for the tasks of the same mount and queue.
+    pub queue: Option<String>,
+}
+
+/// A [`Task`] without a queue.
+#[derive(Encode, Decode)]
+pub struct TaskV2 {
+    name: Vec<String>,
+    due_s: u64,
+    failures: u32,
+    scheduled_ms: u64,
+    wait_ms: u64,
 }
 
 /// A [`Task`] without its waiting period.
@@ -53,6 +82,26 @@ pub struct TaskV1 {
 record!(TaskV1);
 
 impl Record for Task {
+    type Previous = TaskV2;
+    const FEATURE_LEVEL: u32 = 5;
+
+    fn upgrade(TaskV2 { name, due_s, failures, scheduled_ms, wait_ms }: TaskV2) -> Self {
+        Self { name, due_s, failures, scheduled_ms, wait_ms, queue: None }
+    }
+
+    fn downgrade(&self) -> Option<TaskV2> {
+        let Self { due_s, failures, scheduled_ms, wait_ms, .. } = *self;
+        self.queue.is_none().then(|| TaskV2 {
+            name: self.name.clone(),
+            due_s,
+            failures,
+            scheduled_ms,
+            wait_ms,
+        })
+    }
+}
+
+impl Record for TaskV2 {
     type Previous = TaskV1;
     const FEATURE_LEVEL: u32 = 0;
 
@@ -80,7 +129,7 @@ impl Task {
     /// Creates a task that does not run before `at_ms`. Both times are milliseconds of cluster time.
     pub fn new(at_ms: u64, name: Vec<String>, now_ms: u64) -> Self {
         let wait_ms = at_ms.saturating_sub(now_ms);
-        Self { name, due_s: at_ms.div_ceil(1_000), failures: 0, scheduled_ms: now_ms, wait_ms }
+        Self { name, due_s: at_ms.div_ceil(1_000), failures: 0, scheduled_ms: now_ms, wait_ms, queue: None }
     }
 
     /// Reads a task. `None` if it is not scheduled.
@@ -101,16 +150,14 @@ impl Task {
     pub fn schedule(&self, mount: MountId, txn: &mut Transaction) -> Result<(), ApiError> {
         let id = TaskId::of(&self.name);
         Self::take(mount, &id, txn)?;
-        let [a, b, c] = self.folders();
-        txn.put(mount, &[DUE, &a, &b, &c, &id.0], kind::ENGINE, Vec::new())?;
+        self.with_index_path(&id, |path| txn.put(mount, path, kind::ENGINE, Vec::new()))?;
         txn.put(mount, &[TASKS, &id.0], Self::KIND, self.to_bytes(txn.feature_level())?)
     }
 
     /// Removes a task from the schedule and returns it. `None` if it is not scheduled.
     pub fn take(mount: MountId, id: &TaskId, txn: &mut Transaction) -> Result<Option<Self>, ApiError> {
         let Some(task) = Self::load(mount, id, txn)? else { return Ok(None) };
-        let [a, b, c] = task.folders();
-        txn.delete(mount, &[DUE, &a, &b, &c, &id.0])?;
+        task.with_index_path(id, |path| txn.delete(mount, path))?;
         txn.delete(mount, &[TASKS, &id.0])?;
         Ok(Some(task))
     }
@@ -120,8 +167,12 @@ impl Task {
         self.due_s <= now_ms / 1_000
     }
 
-    fn folders(&self) -> [String; 3] {
-        SHIFTS.map(|shift| (self.due_s >> shift).to_string())
+    fn with_index_path<T>(&self, id: &TaskId, work: impl FnOnce(&[&str]) -> T) -> T {
+        let [a, b, c] = SHIFTS.map(|shift| (self.due_s >> shift).to_string());
+        match &self.queue {
+            Some(queue) => work(&[DUE, QUEUES, &TaskId::of(&[queue]).0, &a, &b, &c, &id.0]),
+            None => work(&[DUE, &a, &b, &c, &id.0]),
+        }
     }
 }
 
@@ -140,21 +191,37 @@ pub fn all(mount: MountId, txn: &mut Transaction) -> Result<Vec<Task>, ApiError>
     }
 }
 
-/// Returns up to `limit` due tasks of a mount, oldest first. The transaction does not depend on them.
-pub fn due(mount: MountId, limit: usize, txn: &Transaction) -> Result<Vec<TaskId>, ApiError> {
-    let mut found = Vec::new();
-    find_due(mount, &[DUE], limit, &mut found, txn)?;
+/// Returns the oldest due tasks of a mount: `limit` without a queue, and `per_queue` of each queue.
+///
+/// The transaction does not depend on them.
+pub fn due(
+    mount: MountId,
+    limit: usize,
+    per_queue: usize,
+    txn: &Transaction,
+) -> Result<Vec<TaskId>, ApiError> {
+    let (mut found, mut after) = (Vec::new(), None);
+    find_due(mount, &[DUE], &SHIFTS, limit, &mut found, txn)?;
+    loop {
+        for queue in txn.more_names(mount, &[DUE, QUEUES], &mut after, 1_000)? {
+            find_due(mount, &[DUE, QUEUES, &queue.name], &SHIFTS, found.len() + per_queue, &mut found, txn)?;
+        }
+        if after.is_none() {
+            break;
+        }
+    }
     Ok(found)
 }
 
 fn find_due(
     mount: MountId,
     folder: &[&str],
+    shifts: &[u32],
     limit: usize,
     found: &mut Vec<TaskId>,
     txn: &Transaction,
 ) -> Result<(), ApiError> {
-    let Some(shift) = SHIFTS.get(folder.len() - 1) else {
+    let Some((shift, shifts)) = shifts.split_first() else {
         let ids = txn.some_names(mount, folder, limit - found.len())?;
         found.extend(ids.into_iter().map(|id| TaskId(id.name)));
         return Ok(());
@@ -172,7 +239,7 @@ fn find_due(
     times.sort_unstable();
     for time in times {
         if found.len() < limit {
-            find_due(mount, &[folder, &[time.to_string().as_str()]].concat(), limit, found, txn)?;
+            find_due(mount, &[folder, &[time.to_string().as_str()]].concat(), shifts, limit, found, txn)?;
         }
     }
     Ok(())

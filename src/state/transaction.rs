@@ -27,7 +27,7 @@ use super::{
 use crate::{
     barrier::{Barrier, MountId, OpenValueError, RecordType},
     logical::{
-        ApiError, Page, Response,
+        ApiError, Operation, Page, Response,
         record::{Record, kind},
     },
     secret::SecretBytes,
@@ -135,6 +135,9 @@ pub struct Transaction {
     /// Writes that are committed even if the request fails.
     kept_writes: BTreeMap<RecordKey, Pending>,
     is_deletion: bool,
+    omits_response_of: Option<Operation>,
+    /// Whether it is a read on any node, whose writes would be discarded.
+    pub is_local_read: bool,
     /// Whether a record was encrypted with a newer key than `barrier` has.
     needs_newer_keys: bool,
     /// What [`hold`](Self::hold) keeps alive until the outcome of the log entry is known.
@@ -150,6 +153,10 @@ pub struct Transaction {
     unbound: BTreeSet<RecordKey>,
     /// Whether the request runs again after the commit.
     is_first_step: bool,
+    /// Slow work between that commit and the next run.
+    call: Option<Preparation>,
+    /// The writes that count the use of a token.
+    token_use: Vec<RecordKey>,
 }
 
 impl Transaction {
@@ -180,6 +187,8 @@ impl Transaction {
             writes: BTreeMap::new(),
             kept_writes: BTreeMap::new(),
             is_deletion: false,
+            omits_response_of: None,
+            is_local_read: false,
             needs_newer_keys: false,
             guards: Vec::new(),
             reports: Vec::new(),
@@ -188,6 +197,8 @@ impl Transaction {
             prepared: None,
             unbound: BTreeSet::new(),
             is_first_step: false,
+            call: None,
+            token_use: Vec::new(),
         }
     }
 
@@ -274,6 +285,32 @@ impl Transaction {
     pub fn commit_and_run_again(&mut self) -> ApiError {
         self.is_first_step = true;
         ApiError::Busy("the server cannot run this request in steps now; try again".to_owned())
+    }
+
+    /// Like [`commit_and_run_again`](Self::commit_and_run_again), with slow work after the commit.
+    ///
+    /// The work is done at most once. Its result is bound to `mount`, but to no record.
+    pub fn commit_and_call(&mut self, mount: MountId, mut call: Preparation) -> ApiError {
+        call.mount = mount;
+        self.call = Some(call);
+        self.commit_and_run_again()
+    }
+
+    /// Removes and returns the work of [`commit_and_call`](Self::commit_and_call).
+    pub fn take_call(&mut self) -> Option<Preparation> {
+        self.call.take()
+    }
+
+    /// Declares that the writes so far count the use of a token. They are kept if the request fails.
+    pub fn keep_token_use(&mut self) {
+        self.token_use = self.writes.keys().cloned().collect();
+        self.keep_writes();
+    }
+
+    /// Discards the writes of [`keep_token_use`](Self::keep_token_use), and returns their keys.
+    pub fn discard_token_use(&mut self) -> Vec<RecordKey> {
+        self.writes.retain(|key, _| !self.token_use.contains(key));
+        std::mem::take(&mut self.token_use)
     }
 
     /// Whether [`commit_and_run_again`](Self::commit_and_run_again) was called.
@@ -523,6 +560,11 @@ impl Transaction {
         self.is_deletion
     }
 
+    /// Keeps the data of the response out of the log entry. A repeated request gets an error instead.
+    pub fn omit_response(&mut self, operation: Operation) {
+        self.omits_response_of = Some(operation);
+    }
+
     /// Keeps the writes so far: they are committed even if the request fails later.
     pub fn keep_writes(&mut self) {
         self.kept_writes.clone_from(&self.writes);
@@ -665,7 +707,8 @@ impl Transaction {
         BARRIER.puts.increment((self.writes.len() - deletes) as u64);
         BARRIER.deletes.increment(deletes as u64);
         let checks = self.checks();
-        let response = response.encode_result(self.feature_level)?;
+        let substitute = self.omits_response_of.and_then(|operation| response.without_data(operation));
+        let response = substitute.as_ref().unwrap_or(response).encode_result(self.feature_level)?;
         // The request id is authenticated, so the response can only be decrypted for this request.
         let response = Bytes::from(self.barrier.seal_value(kind::RESPONSE, &id.0, &response));
         let barrier = &self.barrier;

@@ -314,7 +314,7 @@ fn effective_max(asked_s: u64, limits: LeaseLimits) -> u64 {
 
 /// Limits a duration to `max_s`, and adds a warning if that changes it.
 /// `what` is `TTL` or `period`, as in Vault's message.
-fn limit_duration(what: &str, asked_s: u64, max_s: u64, warnings: &mut Vec<String>) -> u64 {
+pub(crate) fn limit_duration(what: &str, asked_s: u64, max_s: u64, warnings: &mut Vec<String>) -> u64 {
     if asked_s <= max_s {
         return asked_s;
     }

@@ -32,7 +32,9 @@ pub(crate) use find::{
     MAX_ANCESTORS, find_by_accessor, find_by_hash, find_by_token, hash_by_accessor, is_descendant,
 };
 pub use issue::{TokenRequest, issue, normalize_policies};
-pub(crate) use issue::{describe_token, normalize_names, records, renewed_ttl, store_renewed};
+pub(crate) use issue::{
+    describe_token, limit_duration, normalize_names, records, renewed_ttl, store_renewed,
+};
 pub(crate) use revoke::CUBBYHOLE;
 pub(crate) use revoke::{consume_use, delete_revoked, revoke, revoke_orphan, revoked_with_data};
 pub(crate) use roles::{ROLES, RoleFields, TokenRole};

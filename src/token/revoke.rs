@@ -6,7 +6,7 @@ use crate::{
     lease,
     logical::{ApiError, record::kind},
     quota::lease_count::counted_path,
-    state::Transaction,
+    state::{Transaction, tasks},
 };
 
 /// Maximum number of records or child tokens that one call deletes.
@@ -28,7 +28,12 @@ pub fn revoke(txn: &mut Transaction, hash: TokenHash, record: &TokenRecord) -> R
         delete(txn, &lease::wrapped_path(&hash))?;
     }
     let name = hex::encode(hash);
-    let has_data = !txn.is_empty(MountId::VAULT, &["token-child", &name])?
+    let has_secrets = !txn.is_empty(MountId::VAULT, &[lease::secret::BY_TOKEN, &name])?;
+    if has_secrets {
+        txn.after_commit(tasks::wake);
+    }
+    let has_data = has_secrets
+        || !txn.is_empty(MountId::VAULT, &["token-child", &name])?
         || !txn.is_empty(MountId::VAULT, &[CUBBYHOLE, &name])?;
     if has_data {
         txn.put(MountId::VAULT, &["token-gone", &name], kind::TOKEN_GONE, vec![1])?;
@@ -87,7 +92,7 @@ fn delete_indexes(txn: &mut Transaction, hash: TokenHash, record: &TokenRecord) 
     }
 }
 
-/// Returns the names of up to `limit` revoked tokens that have children or a cubbyhole.
+/// Returns the names of up to `limit` revoked tokens that have leases, children or a cubbyhole.
 pub fn revoked_with_data(txn: &Transaction, limit: usize) -> Result<Vec<String>, ApiError> {
     Ok(txn.some_names(MountId::VAULT, &["token-gone"], limit)?.into_iter().map(|gone| gone.name).collect())
 }
@@ -96,7 +101,9 @@ pub fn revoked_with_data(txn: &Transaction, limit: usize) -> Result<Vec<String>,
 pub fn delete_revoked(name: &str, txn: &mut Transaction) -> Result<(), ApiError> {
     let path = ["token", name];
     let children_live = txn.load::<TokenRecord>(&path)?.is_some_and(|record| record.revoked);
-    if delete_cubbyhole(txn, &mut vec![CUBBYHOLE.to_owned(), name.to_owned()])? {
+    if lease::secret::end_some_of_token(name, txn)?
+        || delete_cubbyhole(txn, &mut vec![CUBBYHOLE.to_owned(), name.to_owned()])?
+    {
         return Ok(());
     }
     // The commit depends on this folder, because another transaction may revoke the last child.

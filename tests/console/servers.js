@@ -76,7 +76,8 @@ export class Cluster {
 
   /** Runs a command of Keystead, and returns its output. */
   keystead(...args) {
-    return execFileSync(KEYSTEAD_BIN, args, { cwd: this.directory, encoding: "utf8", stdio: "pipe" });
+    const env = { ...process.env, VAULT_TOKEN: this.rootToken };
+    return execFileSync(KEYSTEAD_BIN, args, { cwd: this.directory, env, encoding: "utf8", stdio: "pipe" });
   }
 
   /** Sends a request to the API, by default with the root token to the first node. */

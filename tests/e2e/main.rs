@@ -9,6 +9,7 @@ mod common;
 
 mod api;
 mod backup;
+mod certificates;
 mod cli;
 mod clients;
 mod cluster;
@@ -20,4 +21,5 @@ mod object_stores;
 mod operations;
 mod seal;
 mod security;
+mod ssh;
 mod storage;

@@ -9,6 +9,7 @@
 //! `templates/`. `docs/console.md` is the guide for users.
 
 mod account;
+mod certificates;
 mod cluster;
 mod endpoints;
 mod form;
@@ -129,6 +130,8 @@ fn routes() -> Router<Arc<Core>> {
         .route("/ui/secrets/{*path}", secrets)
         .route("/ui/keys", get(handler(keys::list_mounts)))
         .route("/ui/keys/{*path}", keys)
+        .route("/ui/certificates", get(handler(certificates::list_mounts)))
+        .route("/ui/certificates/{*path}", with_form(certificates::handle))
         .route("/ui/access", get(handler(policies::list)))
         .route("/ui/access/policy", get(handler(policies::show)).post(handler(policies::submit)))
         .route("/ui/access/check", with_form(policies::check))

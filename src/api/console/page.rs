@@ -23,10 +23,11 @@ use crate::{
 pub(super) type PageResult = Result<Response, ApiError>;
 
 /// The sections in the navigation: their paths and names.
-const SECTIONS: [(&str, &str); 5] = [
+const SECTIONS: [(&str, &str); 6] = [
     ("/ui/cluster", "Cluster"),
     ("/ui/secrets", "Secrets"),
     ("/ui/keys", "Keys"),
+    ("/ui/certificates", "Certificates"),
     ("/ui/access", "Access"),
     ("/ui/settings", "Settings"),
 ];

@@ -111,9 +111,9 @@ pub(super) struct Listing {
 }
 
 impl Listing {
-    /// Returns a list with one name.
-    pub fn of(name: &str) -> Self {
-        Self { names: vec![name.to_owned()], ..Self::default() }
+    /// Returns a list with these names.
+    pub fn of(names: Vec<String>) -> Self {
+        Self { names, ..Self::default() }
     }
 
     /// Returns what the API says about a name in `key_info`.
@@ -287,6 +287,7 @@ impl PageRequest {
     pub async fn read_if_exists(&self, path: &str) -> Result<Option<SecretJson>, ApiError> {
         match self.read(path).await {
             Err(ApiError::NotFound | ApiError::NotFoundBecause(_)) => Ok(None),
+            Err(ApiError::Invalid(text)) if text == crate::engines::ssh::NO_CA => Ok(None),
             answer => answer.map(|answer| Some(answer).filter(|answer| !answer.is_null())),
         }
     }

@@ -13,7 +13,7 @@ use super::{
     page_request::{Listing, PageRequest, SecretJson, unless_denied},
     policies,
 };
-use crate::logical::{ApiError, time::short_duration};
+use crate::logical::{ApiError, Operation, time::short_duration};
 
 const TOKENS: &str = "/ui/access/tokens";
 /// The id of a lease, or a folder of leases, follows this path.
@@ -167,6 +167,8 @@ struct LeasesPage<'a> {
     listing: Listing,
     /// `null` for a folder, and if the user may not look the lease up.
     lease: SecretJson,
+    /// On the first page: some leases whose revocation keeps failing.
+    irrevocable: Vec<Value>,
 }
 
 impl LeasesPage<'_> {
@@ -189,6 +191,21 @@ impl LeasesPage<'_> {
 
 fn lease_url(path: &str) -> String {
     format!("{LEASES}{}", encode_path(path))
+}
+
+/// Returns `auth/`, and the mounts in which the user can list a lease.
+async fn top_folders(request: &PageRequest) -> Result<Listing, ApiError> {
+    let (mounts, mut names) = (request.read("sys/internal/ui/mounts").await?, vec!["auth/".to_owned()]);
+    let paths: Vec<String> =
+        mounts["secret"].as_object().into_iter().flat_map(|all| all.keys().cloned()).collect();
+    for path in paths {
+        if unless_denied(request.first_names(&format!("sys/leases/lookup/{path}")).await)?
+            .is_some_and(|found| !found.is_empty())
+        {
+            names.push(path);
+        }
+    }
+    Ok(Listing::of(names))
 }
 
 /// Shows or revokes the lease in the address, or the leases of that folder.
@@ -216,7 +233,9 @@ pub(super) async fn leases(request: Arc<PageRequest>) -> PageResult {
     let (listing, lease) = match is_folder {
         true => match request.list(&format!("sys/leases/lookup/{path}")).await {
             // As in Vault, the rule of the policy `default` for this path hides every wildcard.
-            Err(ApiError::Forbidden(_)) if path.is_empty() => (Listing::of("auth/"), SecretJson::default()),
+            Err(ApiError::Forbidden(_)) if path.is_empty() => {
+                (top_folders(request).await?, SecretJson::default())
+            }
             listing => (listing?, SecretJson::default()),
         },
         false => match request.write("sys/leases/lookup", json!({ "lease_id": path })).await {
@@ -225,5 +244,15 @@ pub(super) async fn leases(request: Arc<PageRequest>) -> PageResult {
             lease => (Listing::default(), lease?),
         },
     };
-    request.show_with(error, "Leases", &LeasesPage { request, path: &path, is_folder, listing, lease })
+    let mut irrevocable = Vec::new();
+    if path.is_empty() {
+        let fields = json!({ "type": "irrevocable", "limit": "20" });
+        let found = unless_denied(request.call(Operation::Read, "sys/leases", fields).await)?;
+        irrevocable = found.and_then(|found| found["leases"].as_array().cloned()).unwrap_or_default();
+    }
+    request.show_with(
+        error,
+        "Leases",
+        &LeasesPage { request, path: &path, is_folder, listing, lease, irrevocable },
+    )
 }

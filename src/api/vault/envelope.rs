@@ -13,7 +13,7 @@ use crate::logical::{ApiError, KvVersion, Logical, Response, ResponseBody, go_js
 
 /// The body and the content type of an HTTP response.
 pub struct Rendered {
-    /// The body. `None` if the response has none, or streams it. JSON documents end in a newline.
+    /// The body. `None` if the response has none, or it is not text. JSON documents end in a newline.
     pub body: Option<String>,
     /// The content type. As in Vault, it is also set without a body, but not on redirects.
     pub content_type: Option<Cow<'static, str>>,
@@ -37,7 +37,9 @@ pub fn render(response: Response) -> Rendered {
         Ok(ResponseBody::Download(download)) => {
             Rendered { body: None, content_type: Some(download.content_type().into()) }
         }
-        Ok(ResponseBody::Redirect { .. }) => Rendered { body: None, content_type: None },
+        Ok(ResponseBody::Redirect { .. } | ResponseBody::Http(_)) => {
+            Rendered { body: None, content_type: None }
+        }
         Err(error) => json(go_json::to_string(&Errors(&error))),
     }
 }

@@ -8,6 +8,7 @@
 
 mod cors;
 mod envelope;
+mod raw_http;
 mod request_head;
 mod status;
 
@@ -55,7 +56,7 @@ impl FrontEnd for VaultApi {
         head: &Parts,
     ) -> Result<VaultRequest, Box<http::Response<Body>>> {
         cors::check_origin(core, head)?;
-        parse_head(head, rules).map_err(|error| Box::new(error_response(error)))
+        parse_head(core, head, rules).map_err(|error| Box::new(error_response(error)))
     }
 
     fn error_renderer(&self, _head: &Parts) -> fn(ApiError) -> http::Response<Body> {
@@ -87,6 +88,7 @@ impl FrontEnd for VaultApi {
         match request.operation {
             // The fields of a DELETE are in its query.
             Operation::Delete => return Ok(()),
+            _ if request.max_raw_body.is_some() => return request.set_raw_body(body),
             Operation::Patch => check_patch_content_type(content_type)?,
             _ => {}
         }
@@ -125,6 +127,10 @@ fn into_http(response: Response) -> http::Response<Body> {
         Ok(ResponseBody::Download(download)) => download.take(),
         _ => None,
     };
+    let raw = match &response.result {
+        Ok(ResponseBody::Http(raw)) => Some(raw.clone()),
+        _ => None,
+    };
     let rendered = render(response);
     let mut out = http::Response::new(Body::empty());
     *out.status_mut() = status;
@@ -152,6 +158,8 @@ fn into_http(response: Response) -> http::Response<Body> {
     if let Some(pieces) = download {
         set(header::CONTENT_DISPOSITION, Some(HeaderValue::from_static("attachment")));
         *out.body_mut() = Body::from_stream(stream(pieces));
+    } else if let Some(raw) = raw {
+        raw_http::fill(&mut out, raw);
     } else if let Some(body) = rendered.body {
         *out.body_mut() = Body::from(zeroizing_bytes(body.into_bytes()));
     }

@@ -3,14 +3,16 @@
 use http::{HeaderMap, Method, header, request::Parts};
 use serde_json::{Map, Value};
 
+use super::raw_http;
 use crate::{
     api::listener::{ListenerRules, VaultRequest},
     core::{
+        Core,
         pipeline::{RequestContext, canonical},
         sys::cluster::snapshots::is_upload,
     },
     logical::{
-        ApiError, Operation, Request, RequestPath, RequestPathError, fields::parse_bool, parse_query,
+        ApiError, Operation, Request, RequestPathError, fields::parse_bool, parse_query,
         time::parse_duration_s,
     },
     secret::SecretString,
@@ -30,7 +32,11 @@ pub(super) const PROBES: [(&str, &str); 5] = [
 ];
 
 /// Parses everything except the body.
-pub(super) fn parse_head(parts: &Parts, rules: &ListenerRules) -> Result<VaultRequest, ApiError> {
+pub(super) fn parse_head(
+    core: &Core,
+    parts: &Parts,
+    rules: &ListenerRules,
+) -> Result<VaultRequest, ApiError> {
     let raw = parts.uri.path();
     let encoded = match raw.strip_prefix("/v1/") {
         Some(encoded) => encoded,
@@ -43,14 +49,15 @@ pub(super) fn parse_head(parts: &Parts, rules: &ListenerRules) -> Result<VaultRe
     let query = parts.uri.query().unwrap_or_default();
     let mut fields = parse_query(query)?;
     let operation = operation(&parts.method, &mut fields)?;
-    let mut path =
-        RequestPath::from_encoded(encoded).map_err(|error| ApiError::invalid(error.to_string()))?;
+    let mut path = raw_http::parse_path(core, encoded, operation)
+        .map_err(|error| ApiError::invalid(error.to_string()))?;
     if operation == Operation::List {
         path = path.into_folder();
     }
     let location = parts.uri.path_and_query().map_or(raw, |location| location.as_str());
     canonical::resolve(&mut path, operation, None);
     let mut request = Request::with_uri(operation, path, location.to_owned());
+    raw_http::add_parts(core.raw_http(&request.path, operation), parts, &mut request);
     // `/metrics` is the default path of Prometheus.
     if request.path.as_str() == "sys/metrics" && (raw == "/metrics" || accepts_open_metrics(&parts.headers)) {
         fields.entry("format").or_insert_with(|| "prometheus".into());

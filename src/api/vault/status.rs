@@ -2,7 +2,9 @@
 
 use http::StatusCode;
 
-use crate::logical::{ApiError, HandlerResult, HealthState, KeyErrorCode, Logical, ResponseBody};
+use crate::logical::{
+    ApiError, HandlerResult, HealthState, HttpResponse, KeyErrorCode, Logical, ResponseBody,
+};
 
 /// Returns the HTTP status code for the result of a request.
 pub fn status(result: &HandlerResult) -> StatusCode {
@@ -15,7 +17,8 @@ pub fn status(result: &HandlerResult) -> StatusCode {
 fn of_answer(answer: &ResponseBody) -> StatusCode {
     match answer {
         ResponseBody::NoContent => StatusCode::NO_CONTENT,
-        ResponseBody::Logical(Logical { status: Some(status), .. }) => {
+        ResponseBody::Logical(Logical { status: Some(status), .. })
+        | ResponseBody::Http(HttpResponse { status, .. }) => {
             StatusCode::from_u16(*status).unwrap_or(StatusCode::BAD_REQUEST)
         }
         ResponseBody::Logical(_)

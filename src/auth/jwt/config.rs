@@ -5,9 +5,9 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::{provider::Provider, signature};
+use super::provider::Provider;
 use crate::{
-    framework::{EngineRequest, MountView},
+    framework::{EngineRequest, MountView, jws},
     logical::{
         ApiError, HandlerResult, ResponseBody,
         fields::{NoFields, Pairs, parse_bool},
@@ -97,7 +97,7 @@ impl ConfigFields {
         if let Some(problem) = config.problem(&self) {
             return Err(ApiError::invalid(problem));
         }
-        if let Some(name) = config.jwt_supported_algs.iter().find(|name| !signature::is_supported(name)) {
+        if let Some(name) = config.jwt_supported_algs.iter().find(|name| !jws::is_supported(name)) {
             let message = format!("invalid jwt_supported_algs: unsupported signing algorithm {name:?}");
             return Err(ApiError::invalid(message));
         }

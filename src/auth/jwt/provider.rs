@@ -15,10 +15,10 @@ use super::{
     Refusal,
     claims::Claims,
     config::{Config, StoredConfig},
-    signature::{Key, SignedToken},
+    signature::SignedToken,
 };
 use crate::{
-    framework::{CallBudget, HttpClient, HttpError},
+    framework::{CallBudget, HttpClient, HttpError, jws::Key},
     logical::{ApiError, json},
     state::Cacheable,
 };

@@ -18,11 +18,13 @@ mod login_oidc;
 mod migrate;
 mod operator;
 mod path_help;
+mod pki;
 mod policy;
 mod print;
 mod run;
 mod secrets;
 mod server;
+mod ssh;
 mod status;
 mod tls;
 mod token;
@@ -53,11 +55,13 @@ pub fn all() -> impl Iterator<Item = &'static Command> {
         migrate::COMMANDS,
         operator::COMMANDS,
         path_help::COMMANDS,
+        pki::COMMANDS,
         policy::COMMANDS,
         print::COMMANDS,
         run::COMMANDS,
         secrets::COMMANDS,
         server::COMMANDS,
+        ssh::COMMANDS,
         status::COMMANDS,
         tls::COMMANDS,
         token::COMMANDS,

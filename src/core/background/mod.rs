@@ -3,20 +3,22 @@
 
 mod garbage_collection;
 pub mod reencrypt;
+mod secret_leases;
 mod tasks;
 mod usage_metrics;
 
-use std::{panic::AssertUnwindSafe, sync::Arc};
+use std::{panic::AssertUnwindSafe, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::{FutureExt, future::join_all};
 use keystead_raft::{Consensus, ProposeError, ProposeOutcome};
 use keystead_storage::{Check, RequestId, Txn, Write};
 
-pub(super) use self::tasks::RunningTasks;
+pub(super) use self::{secret_leases::LeaseReview, tasks::RunningTasks};
 use super::Core;
 use crate::{
-    lease::LeaseCleanup,
+    barrier::MountId,
+    lease::{LeaseCleanup, secret},
     logical::{ApiError, Response, ResponseBody, new_request_id},
     quota::Recount,
     state::{Transaction, blocking_if},
@@ -44,12 +46,21 @@ impl Core {
         // These steps run each time, because clients can create work for each one without end.
         let has_more = run_step("garbage_collection", self.garbage_collection_step()).await
             | run_step("leases", self.lease_step()).await
+            | run_step("lease_review", self.lease_review_step()).await
             | run_step("tasks", self.task_step()).await;
         let has_more = has_more
             || run_step("recount", self.recount_step()).await
             || run_step("key_rotation", self.rotate_key_if_due()).await
             || run_step("reencryption", self.reencryption_step()).await;
         Ok(if has_more { Progress::More } else { Progress::Done })
+    }
+
+    /// Returns the time until the next step if there is no work. Leases of secrets need a short one.
+    pub fn idle_time(&self) -> Duration {
+        let leases = self.open().and_then(|(unsealed, replica)| {
+            Transaction::begin(&unsealed.barrier, &*replica).count(MountId::VAULT, &[secret::ALL])
+        });
+        Duration::from_secs(if leases.is_ok_and(|count| count > 0) { 1 } else { 5 })
     }
 
     /// Proposes an entry of background work under its locks, so that it disturbs no request.

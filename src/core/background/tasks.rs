@@ -15,6 +15,7 @@ use crate::{
     barrier::MountId,
     core::{Core, registry},
     framework::MountView,
+    lease::secret::{self, SecretLease},
     logical::ApiError,
     state::{
         Transaction,
@@ -22,8 +23,10 @@ use crate::{
     },
 };
 
-/// Maximum number of tasks of one mount that run at a time.
+/// Maximum number of tasks of one mount that run at a time, besides those in queues.
 const MAX_PER_MOUNT: usize = 64;
+/// Maximum number of tasks of one queue that run at a time.
+const MAX_PER_QUEUE: usize = 16;
 /// Maximum number of tasks of all mounts that run at a time.
 const MAX_RUNNING: usize = 1_024;
 /// Maximum number of times that one run starts again, after a preparation or a conflict.
@@ -34,6 +37,8 @@ const STEP_WAIT: Duration = Duration::from_millis(100);
 const FIRST_RETRY_S: u64 = 5;
 /// Maximum delay after a failure in seconds.
 const MAX_RETRY_S: u64 = 3_600;
+/// The same for a task with a queue, such as the revocation of a secret.
+const MAX_QUEUED_RETRY_S: u64 = 300;
 
 /// The tasks that run on this node.
 pub(in crate::core) type RunningTasks = Mutex<HashSet<(MountId, TaskId)>>;
@@ -50,6 +55,10 @@ impl Core {
                     result => result,
                 };
                 core.running_tasks.lock().remove(&key);
+                if result == Ok(Progress::More) {
+                    // The next task of its queue can start.
+                    tasks::wake();
+                }
                 // For example, the record of the task is damaged.
                 result.inspect_err(|error| report("tasks", error))
             })
@@ -64,7 +73,8 @@ impl Core {
     fn due_tasks(&self) -> Result<Vec<(MountId, TaskId)>, ApiError> {
         let (unsealed, replica) = self.open()?;
         let is_disk_full = replica.disk_shortage().is_some_and(|shortage| !shortage.accepts_deletes);
-        if !replica.leadership().borrow().is_self || is_disk_full {
+        // The tasks in the copy of a real vault would revoke its secrets and change its passwords.
+        if !replica.leadership().borrow().is_self || is_disk_full || self.settings.in_drill {
             return Ok(Vec::new());
         }
         let mut txn = Transaction::begin(&unsealed.barrier, &*replica);
@@ -72,7 +82,7 @@ impl Core {
         for mount in &self.mounts.table(&unsealed.barrier, &mut txn)?.mounts {
             // Running tasks are still due, so this also limits their number. An error is in the log,
             // and must not stop the other mounts.
-            let ids = tasks::due(mount.id, MAX_PER_MOUNT, &txn).unwrap_or_default();
+            let ids = tasks::due(mount.id, MAX_PER_MOUNT, MAX_PER_QUEUE, &txn).unwrap_or_default();
             due.extend(ids.into_iter().map(|id| (mount.id, id)));
         }
         let mut running = self.running_tasks.lock();
@@ -86,6 +96,7 @@ impl Core {
     /// still due.
     async fn run_task(&self, mount: MountId, id: &TaskId) -> Result<Progress, ApiError> {
         let mut prepared = None;
+        let mut is_lease = false;
         for _ in 0..MAX_ATTEMPTS {
             let Ok((unsealed, replica)) = self.open() else { return Ok(Progress::Done) };
             let mut txn = Transaction::begin(&unsealed.barrier, &*replica);
@@ -106,10 +117,27 @@ impl Core {
                 return Ok(self.commit_task(&*replica, txn).await?.unwrap_or(Progress::More));
             }
             let name: Vec<&str> = task.name.iter().map(String::as_str).collect();
-            let result = engine.run_task(
-                &name,
-                &mut MountView::new(mount, &unsealed, &mut txn).with_hsms(&self.settings.key_hsms),
-            );
+            is_lease = name[0] == secret::TASK;
+            let result = match name[..] {
+                [secret::TASK, key] => self.run_lease_task(key, engine, mount, &unsealed, &mut txn),
+                _ => engine.run_task(
+                    &name,
+                    &mut MountView::new(mount, &unsealed, &mut txn).with_hsms(&self.settings.key_hsms),
+                ),
+            };
+            if txn.is_first_step() {
+                // The task stays due until its last step, also for the next leader.
+                task.schedule(mount.id, &mut txn)?;
+                let call = txn.take_call();
+                let committed = self.commit_task(&*replica, txn).await?;
+                drop((unsealed, replica));
+                match (committed, call) {
+                    (Some(Progress::Done), _) => return Ok(Progress::Done),
+                    (Some(Progress::More), Some(call)) => prepared = Some(Arc::new(call.run("").await?)),
+                    _ => {}
+                }
+                continue;
+            }
             if let Some(preparation) = txn.take_preparation() {
                 // Slow work must not keep the keys of a sealed node in memory.
                 drop((txn, unsealed, replica));
@@ -128,6 +156,10 @@ impl Core {
                 }
                 return Ok(progress);
             }
+        }
+        if is_lease {
+            // Many revocations may change one record of their engine. That is no failure.
+            return Ok(Progress::More);
         }
         Err(ApiError::Busy("the records of the task keep changing".to_owned()))
     }
@@ -148,14 +180,23 @@ impl Core {
         // A request may have cancelled the task meanwhile, or given it another time.
         let task = Task::take(mount.id, id, &mut txn)?.filter(|task| task.is_due(txn.now_ms()));
         let Some(mut task) = task else { return Ok(Progress::Done) };
-        let retry_in_s = FIRST_RETRY_S.saturating_mul(2_u64.saturating_pow(task.failures)).min(MAX_RETRY_S);
+        let mut name = task.name.join("/");
+        if let [kind, key] = &task.name[..]
+            && kind == secret::TASK
+            && let Some(mut lease) = SecretLease::load(key, &mut txn)?
+        {
+            lease.record_failure(error, &mut txn)?;
+            name = format!("revoke {}", lease.id);
+        }
+        let max_s = if task.queue.is_some() { MAX_QUEUED_RETRY_S } else { MAX_RETRY_S };
+        let retry_in_s = FIRST_RETRY_S.saturating_mul(2_u64.saturating_pow(task.failures)).min(max_s);
         task.failures = task.failures.saturating_add(1);
         task.due_s = txn.now_ms() / 1_000 + retry_in_s;
         task.schedule(mount.id, &mut txn)?;
         metrics::counter!("keystead_tasks_failed_total", "engine" => mount.engine.clone()).increment(1);
         tracing::warn!(
             mount = mount.path,
-            task = task.name.join("/"),
+            task = name,
             failures = task.failures,
             retry_in_s,
             %error,

@@ -7,8 +7,9 @@
 use super::{RequestContext, Route, UncheckedCall};
 use crate::{
     core::{Core, registry},
-    framework::{EngineRoute, MountView},
+    framework::{Access, EngineRoute, FindDenial, MountView},
     logical::{ApiError, Operation, Request, RequestPath},
+    policy::{Acl, AclDecision},
     state::{MountEntry, MountTable, Transaction},
     token::Unsealed,
 };
@@ -38,6 +39,29 @@ pub(in crate::core) fn resolve(
 ) -> Result<bool, ApiError> {
     let Some((mount, route)) = route_with_aliases(mounts, path, operation) else { return Ok(true) };
     route.resolve_aliases(&mount.path, path, &mut MountView::new(mount, unsealed, txn))
+}
+
+/// Returns the mount and the rest of a path that needs a token, if its engine enforces further denials.
+pub(in crate::core) fn mount_with_denials<'a>(
+    mounts: &'a MountTable,
+    path: &'a RequestPath,
+) -> Option<(&'a MountEntry, &'a str, FindDenial)> {
+    let (mount, rest) = mounts.route(path.as_str())?;
+    let find = registry::engine(mount)?.denials()?;
+    let route = registry::routes(mount).iter().find(|route| route.matches(rest, Operation::Read))?;
+    (route.access != Access::Public).then_some((mount, rest, find))
+}
+
+/// Returns the `deny` that an engine applies to a path because of another name of its object.
+pub(in crate::core) fn denial<'a>(
+    acl: &'a Acl,
+    path: &RequestPath,
+    mounts: &MountTable,
+    unsealed: &Unsealed,
+    txn: &mut Transaction,
+) -> Result<Option<AclDecision<'a>>, ApiError> {
+    let Some((mount, rest, find)) = mount_with_denials(mounts, path) else { return Ok(None) };
+    find(acl, mount, rest, &mut MountView::new(mount, unsealed, txn))
 }
 
 impl Core {

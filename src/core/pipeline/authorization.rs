@@ -193,7 +193,7 @@ impl Authenticated {
         }
         let Some(hash) = token::token_hash(&call.unsealed.token_key, token) else { return Ok(()) };
         token::consume_use(txn, hash, record)?;
-        txn.keep_writes();
+        txn.keep_token_use();
         Ok(())
     }
 

@@ -9,7 +9,7 @@ use crate::{
         Core, registry,
         sys::{access::wrapping, catalog},
     },
-    framework::{EngineRequest, EngineRoute, MountView},
+    framework::{EngineRequest, EngineRoute, MountView, route::RawHttp},
     logical::{ApiError, HandlerResult, Operation, Request, RequestPath, fields::AnyFields},
     state::{MountTable, Transaction},
     token::{self, Unsealed},
@@ -74,6 +74,14 @@ impl Core {
             route.is_engine_route().then(|| self.cached_record(&self.mounts).ok().flatten()).flatten();
         let of_engine = mounts.and_then(|mounts| engine_route(&mounts, &request.path, request.operation));
         of_engine.map_or(route, |of_engine| ENGINE_ROUTES[usize::from(of_engine.action.writes)])
+    }
+
+    /// Returns the parts of an HTTP request that the route of an engine takes unparsed.
+    pub(crate) fn raw_http(&self, path: &RequestPath, operation: Operation) -> RawHttp {
+        let is_own = path.as_str().starts_with("sys/");
+        let mounts = if is_own { None } else { self.cached_record(&self.mounts).ok().flatten() };
+        let route = mounts.and_then(|mounts| engine_route(&mounts, path, operation));
+        route.map(|route| route.raw).unwrap_or_default()
     }
 
     /// Whether a request writes to a path that does not exist yet.

@@ -4,7 +4,7 @@
 //! records, its transaction is proposed at once. Otherwise it waits for the locks and runs again.
 //! So no endpoint has to know which requests it could conflict with.
 
-use std::{sync::Arc, time::Duration};
+use std::{ops::ControlFlow, sync::Arc, time::Duration};
 
 use keystead_raft::{Consensus, ProposeError, ProposeOutcome};
 
@@ -121,6 +121,7 @@ async fn run_transaction(
     let UncheckedCall { core, request, context, .. } = *call;
     let (mut ticket, mut turn) = (core.record_locks.ticket(), core.preparation_locks.ticket());
     let (mut permit, mut prepared) = (None, None);
+    let mut token_turn = core.preparation_locks.ticket();
     let (mut conflicts, mut preparations) = (0, 0);
     while conflicts <= MAX_RERUNS {
         // The barrier key may have been rotated while the request waited.
@@ -141,6 +142,7 @@ async fn run_transaction(
             continue;
         }
         if let Some(preparation) = txn.take_preparation() {
+            core.check_may_call(&preparation)?;
             drop(txn);
             // An audit device has recorded the request before any work is done for it.
             context.audit.wait_written().await?;
@@ -158,6 +160,16 @@ async fn run_transaction(
         if result.is_err() && !txn.is_first_step() {
             txn.discard_writes();
         }
+        // Only the last step counts the use of a token. Until then, that use starts no other steps.
+        let used = if txn.is_first_step() { txn.discard_token_use() } else { Vec::new() };
+        if !used.is_empty() && !token_turn.lock_or_enqueue(&core.preparation_locks.lock_set(&used, [], &used))
+        {
+            drop(txn);
+            ticket.release();
+            turn.release();
+            token_turn.wait().await;
+            continue;
+        }
         // A request that changes nothing, such as a refused one, needs locks only after a conflict.
         let locks = core.record_locks.lock_set(txn.read_records(), txn.read_folders(), txn.written_records());
         let must_wait = needs_log_entry(call, &txn) && !ticket.lock_or_enqueue(&locks);
@@ -166,8 +178,19 @@ async fn run_transaction(
             drop((txn, result));
             metrics::counter!("keystead_core_lock_waits_total").increment(1);
         } else if txn.is_first_step() {
-            if let Some(outcome) = Box::pin(commit_first_step(call, txn, replica)).await? {
-                return Ok(outcome);
+            match Box::pin(commit_first_step(call, txn, replica)).await? {
+                ControlFlow::Break(outcome) => return Ok(outcome),
+                ControlFlow::Continue(None) => {}
+                ControlFlow::Continue(Some(work)) => {
+                    // Slow work must not keep locks, or the keys of a sealed node.
+                    ticket.release();
+                    drop(unsealed);
+                    let result = work.run(&request.client_address).await;
+                    if !replica.leadership().borrow().is_self {
+                        return Ok(LeaderOutcome::NotLeader);
+                    }
+                    prepared = Some(Arc::new(result?));
+                }
             }
         } else if let Some(outcome) = commit(call, txn, result, replica).await? {
             return Ok(outcome);
@@ -234,12 +257,14 @@ fn needs_log_entry(call: &UncheckedCall<'_>, txn: &Transaction) -> bool {
     txn.write_count() > 0 || (call.request.retry && call.route.writes(call.request.operation))
 }
 
-/// Commits the writes of a request that then runs again. Returns an outcome only if it cannot.
+/// Commits the writes of a request that then runs again. Returns the call that must come first.
 async fn commit_first_step(
     call: &UncheckedCall<'_>,
-    txn: Transaction,
+    mut txn: Transaction,
     replica: &dyn Consensus,
-) -> Result<Option<LeaderOutcome>, ApiError> {
+) -> Result<ControlFlow<LeaderOutcome, Option<Preparation>>, ApiError> {
+    let (work, _guards, report) = (txn.take_call(), txn.take_guards(), txn.take_reports());
+    work.as_ref().map_or(Ok(()), |work| call.core.check_may_call(work))?;
     check_disk_space(call.request.operation, &txn, replica)?;
     // The id of the request belongs to the log entry with its response.
     let mut id = call.request.id;
@@ -247,9 +272,13 @@ async fn commit_first_step(
     let response = Response { id, result: Ok(ResponseBody::NoContent) };
     let entry = txn.into_entry(id, &response)?;
     match replica.propose(entry).await {
+        Ok(ProposeOutcome::Applied(_)) => {
+            report();
+            Ok(ControlFlow::Continue(work))
+        }
         // After a conflict, the next run repeats the step.
-        Ok(_) => Ok(None),
-        failed => leader_outcome(failed, response, call.unsealed),
+        other => Ok(leader_outcome(other, response, call.unsealed)?
+            .map_or(ControlFlow::Continue(None), ControlFlow::Break)),
     }
 }
 

@@ -351,6 +351,7 @@ impl Core {
                 Freshness::CutOff(cut_off) => cut_off.cluster_time_ms.max(replica.cluster_time_ms()),
             };
             let mut txn = Transaction::begin_at(&unsealed.barrier, &*replica, time_ms);
+            txn.is_local_read = true;
             txn.set_listing_permit(permit.as_ref());
             txn.set_prepared(prepared.clone())?;
             let result = blocking_if(request.operation == Operation::List, || work(&unsealed, &mut txn));
@@ -370,6 +371,7 @@ impl Core {
                 return Err(ApiError::LeaderOnly);
             }
             if let Some(preparation) = preparation {
+                self.check_may_call(&preparation)?;
                 // Slow work must not keep the keys of a sealed node in memory.
                 drop((txn, unsealed, replica, result));
                 // An audit device has recorded the request before any work is done for it.

@@ -6,7 +6,7 @@ use std::sync::LazyLock;
 use keystead_client::documents::{HaStatus, to_map};
 use schemars::JsonSchema;
 use serde::Deserialize;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use super::{catalog, host};
 use crate::{
@@ -51,9 +51,6 @@ pub(in crate::core) fn routes() -> Vec<Route> {
         route("sys/internal/ui/namespaces", &[Read], Access::OptionalToken, reads(namespaces)),
         route("sys/internal/specs/openapi", &[Read], Access::OptionalToken, reads(openapi_document)),
         route("sys/replication/status", &[Read], Access::Public, on_node(replication_status)),
-        route("sys/leases", &[Read], Access::Sudo, on_node(irrevocable_leases)).without_field_warnings(),
-        route("sys/leases/count", &[Read], Access::Token, on_node(irrevocable_leases))
-            .without_field_warnings(),
     ]
 }
 
@@ -68,13 +65,6 @@ struct MetricsFields {
 struct LevelFields {
     /// The log level: trace, debug, info, warn or error.
     level: Option<String>,
-}
-
-#[derive(Default, Deserialize, JsonSchema)]
-#[serde(default)]
-struct LeaseTypeFields {
-    /// Type of the leases. Only irrevocable is supported.
-    r#type: String,
 }
 
 async fn host_info(_: NodeCall<'_>, _: NoFields) -> HandlerResult {
@@ -95,15 +85,6 @@ fn namespaces(_: &Call<'_>, _: NoFields, _: &mut Transaction) -> HandlerResult {
 
 async fn replication_status(_: NodeCall<'_>, _: NoFields) -> HandlerResult {
     Ok(ResponseBody::data(json::object([("mode", "disabled".into())])))
-}
-
-/// Leases that cannot be revoked. There are none, because no lease depends on another system.
-async fn irrevocable_leases(_: NodeCall<'_>, fields: LeaseTypeFields) -> HandlerResult {
-    if fields.r#type != "irrevocable" {
-        return Err(ApiError::NotFound);
-    }
-    let data = [("counts".to_owned(), json!({})), ("lease_count".to_owned(), 0.into())];
-    Ok(ResponseBody::data(Map::from_iter(data)))
 }
 
 /// Handles `sys/metrics` on a listener that serves metrics without a token.

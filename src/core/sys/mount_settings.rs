@@ -67,9 +67,9 @@ pub struct TuneFields {
     audit_non_hmac_request_keys: Option<Vec<String>>,
     /// Fields of responses that audit devices record in plaintext.
     audit_non_hmac_response_keys: Option<Vec<String>>,
-    /// Stored and shown, without an effect.
+    /// Stored and shown. Each engine gets the headers that it needs without this list, and no others.
     passthrough_request_headers: Option<Vec<String>>,
-    /// Stored and shown, without an effect.
+    /// Stored and shown. Each engine sends the headers of its protocol without this list.
     allowed_response_headers: Option<Vec<String>>,
     /// Stored and shown, without an effect.
     allowed_managed_keys: Option<Vec<String>>,
@@ -388,7 +388,7 @@ mod tests {
         }
         for body in [
             "{}",
-            r#"{"type":"pki"}"#,
+            r#"{"type":"nomad"}"#,
             r#"{"type":"kv","options":{"version":"3"}}"#,
             r#"{"type":"generic","options":{"version":"1"}}"#,
         ] {

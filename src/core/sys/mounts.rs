@@ -8,6 +8,7 @@ use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
 use super::{
+    access::lease_revocation::empty_mount,
     deletions,
     mount_settings::{self, MountFields, TuneFields},
 };
@@ -184,6 +185,7 @@ fn disable_mount(call: &Call<'_>, fields: DisableFields, txn: &mut Transaction) 
         return Err(ApiError::invalid("token credential backend cannot be disabled"));
     }
     let mut table = MountTable::load(txn)?;
+    table.at(&path).map_or(Ok(()), |mount| empty_mount(call, mount, txn))?;
     let id = table.at(&path).map(|mount| mount.id);
     let disabled = table.disabled.iter().rfind(|disabled| disabled.mount.path == path);
     if let Some(disabled) = disabled.filter(|_| fields.force && id.is_none()) {
@@ -347,7 +349,9 @@ fn remount(call: &Call<'_>, fields: RemountFields, txn: &mut Transaction) -> Han
         }
     }
     let mut table = MountTable::load(txn)?;
+    let moved = table.at(&from).cloned();
     table.remount(&from, &to)?;
+    moved.map_or(Ok(()), |mount| empty_mount(call, &mount, txn))?;
     table.store(txn)?;
     rename_mount_in_quotas(&from, &to, txn)?;
     if let Some(method) = table.at(&to).filter(|mount| mount.is_auth()) {

@@ -7,11 +7,14 @@ mod fuzz;
 mod identity;
 mod kv;
 mod ldap;
+pub mod leases;
 pub mod mount_view;
 mod other_servers;
 mod page;
+mod pki;
 mod restriction;
 mod rights;
+mod ssh;
 mod sys;
 pub mod token;
 mod transit;
@@ -130,8 +133,8 @@ async fn mounts_respond_as_in_vault() {
         Err(ApiError::invalid("path is already in use at secret/"))
     );
     assert_eq!(
-        node.write("sys/mounts/t", r#"{"type":"pki"}"#).await,
-        Err(ApiError::invalid("\"pki\" is not supported yet"))
+        node.write("sys/mounts/t", r#"{"type":"nomad"}"#).await,
+        Err(ApiError::invalid("\"nomad\" is not supported yet"))
     );
     assert_eq!(node.call(Operation::Delete, "sys/mounts/nosuch", "{}").await, Ok(ResponseBody::NoContent));
     let one = node.data("sys/internal/ui/mounts/secret/app/db").await;

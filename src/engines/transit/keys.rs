@@ -20,6 +20,7 @@ use crate::{
         json::object,
         time::rfc3339,
     },
+    seal::object_label,
     secret::wiping_stack,
     state::CpuQueue,
 };
@@ -172,7 +173,7 @@ pub fn create_key(
 /// Generates the material of a new version.
 fn generate(key: &Key, client: &str, view: &mut MountView) -> Result<StoredVersion, ApiError> {
     if let Some(name) = &key.hsm {
-        return hsm::generate(name, key, view);
+        return generate_in_hsm(name, key, view);
     }
     let (key_type, key_size, now_ms) = (key.key_type, key.key_size, view.now_ms());
     let generate = move || Ok(StoredVersion::generate(key_type, key_size, now_ms)?);
@@ -355,4 +356,16 @@ fn describe_versions(
         described.insert(number.to_string(), value);
     }
     Ok(described)
+}
+
+/// Generates the latest version of `key` in its HSM, which has the name `name`.
+fn generate_in_hsm(name: &str, key: &Key, view: &mut MountView) -> Result<StoredVersion, ApiError> {
+    if key.latest_version == 1 {
+        hsm::check_name(name, view)?;
+    }
+    let (version, _) = hsm::generate(name, key.key_type, view, |_| Ok(Vec::new()))?;
+    let (key_id, number) = (format_id(&key.id), key.latest_version);
+    let label = version.hsm_object().map(|(_, id)| object_label(id));
+    view.after_commit(move || tracing::info!(key_id, version = number, label, "a transit key is in an HSM"));
+    Ok(version)
 }

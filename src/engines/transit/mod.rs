@@ -10,7 +10,6 @@ mod batch;
 mod certificates;
 mod config;
 mod encrypt;
-mod hsm;
 mod import;
 mod kes;
 mod keys;
@@ -25,8 +24,8 @@ use keystead_keys::{Error, SLOW_STACK_BYTES};
 use super::tools;
 use crate::{
     framework::{
-        Access, Also, Description, Engine, EngineRequest, EngineRoute, MountView, OwnName, dispatch, reads,
-        route, writes,
+        Access, Also, Description, Engine, EngineRequest, EngineRoute, MountView, OwnName, dispatch, hsm,
+        reads, route, writes,
     },
     logical::{
         ApiError, HandlerResult, KeyErrorCode,
@@ -94,11 +93,11 @@ fn routes_of_a_key() -> Vec<EngineRoute> {
         post("keys/{name}/csr", reads(certificates::create_csr)),
         post("keys/{name}/set-certificate", writes(certificates::set_chain)),
         post("keys/{name}/import_version", writes(import::import_version)),
-        read("export/{type}/{name}", reads(backup::export)),
-        read("export/{type}/{name}/{version}", reads(backup::export)),
+        read("export/{type}/{name}", reads(backup::export)).returns_private_key(),
+        read("export/{type}/{name}/{version}", reads(backup::export)).returns_private_key(),
         read("byok-export/{destination_name}/{name}", reads(import::export_wrapped)),
         read("byok-export/{destination_name}/{name}/{version}", reads(import::export_wrapped)),
-        read("backup/{name}", writes(backup::backup)),
+        read("backup/{name}", writes(backup::backup)).returns_private_key(),
     ]
 }
 
@@ -187,7 +186,7 @@ impl From<Error> for ApiError {
             Error::Disabled(text) => Self::Key(KeyErrorCode::Disabled, text),
             Error::PendingDeletion(text) => Self::Key(KeyErrorCode::PendingDeletion, text),
             Error::Unavailable(text) => Self::Key(KeyErrorCode::Unavailable, text),
-            Error::Internal(cause) => Self::internal("using a transit key", &cause),
+            Error::Internal(cause) => Self::internal("using a key", &cause),
         }
     }
 }

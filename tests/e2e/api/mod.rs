@@ -5,5 +5,6 @@ mod access;
 mod audit;
 mod concurrency;
 mod http;
+mod leases;
 mod routes;
 mod system_roots;

@@ -62,6 +62,7 @@ async fn a_restore_on_a_new_node_restarts_the_period() {
     let restore = ["operator", "raft", "snapshot", "restore", "pending.snap"];
     let output = cluster.cli(0).run(&restore).await.unwrap();
     assert!(output.stderr.contains("sys/pending-deletions"), "{output:?}");
+    assert!(output.stderr.contains("revocations of certificates"), "{output:?}");
     cluster.unseal(cluster.at(0)).await.unwrap();
     cluster.wait_writable(0, time_limit(WAIT)).await.unwrap();
     let pending = cluster.at(0).call("GET", "sys/pending-deletions", None).await.unwrap().data();
@@ -78,6 +79,7 @@ async fn a_recovery_restarts_the_period() {
     wait::until_now("the time of the deletion", 2 * WAIT, is_overdue).await.unwrap();
     let recovered = super::recover::recover(&cluster, 0, &[], "yes\n").await;
     assert!(recovered.stdout.contains("sys/pending-deletions"), "{recovered:?}");
+    assert!(recovered.stdout.contains("revocations of certificates"), "{recovered:?}");
 
     let began = Instant::now();
     cluster.at(0).start().await.unwrap();

@@ -2,6 +2,7 @@
 
 pub mod auto_unseal;
 pub mod digests;
+pub mod guide;
 pub mod logs;
 pub mod state_rows;
 pub mod storage_writer;

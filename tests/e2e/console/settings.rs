@@ -32,7 +32,11 @@ async fn records(cluster: &Cluster) -> Value {
     for method in ["approle", "cert", "jwt", "kubernetes", "ldap", "userpass"] {
         api(cluster, "PUT", &format!("sys/auth/{method}"), json!({ "type": method })).await;
     }
-    api(cluster, "PUT", "sys/mounts/transit", json!({ "type": "transit" })).await;
+    for engine in ["transit", "pki", "ssh", "totp"] {
+        api(cluster, "PUT", &format!("sys/mounts/{engine}"), json!({ "type": engine })).await;
+    }
+    let root = json!({ "common_name": "a", "issuer_name": "a", "key_type": "ec" });
+    api(cluster, "PUT", "pki/root/generate/internal", root).await;
     let create = async |path, id: &str, fields| {
         let answer = api(cluster, "PUT", &format!("identity/{path}"), fields).await;
         answer["data"][id].as_str().unwrap().to_owned()
@@ -48,6 +52,22 @@ async fn records(cluster: &Cluster) -> Value {
         ["secret/config", { "cas_required": true, "delete_version_after": "1h" }, { "max_versions": 7 }],
         ["transit/config/keys", {}, { "disable_upsert": true }],
         ["transit/kes/policies/a", { "allow": ["/v1/status"] }, { "deny": ["/v1/metrics"] }],
+        ["ssh/roles/a", {
+            "key_type": "ca", "allow_user_certificates": true, "default_extensions": { "permit-pty": "" },
+            "allowed_user_key_lengths": { "rsa": [4096] }, "not_before_duration": 0, "max_ttl": "1h",
+        }, { "allowed_users": "b" }],
+        ["ssh/roles/b", { "key_type": "otp", "default_user": "a", "cidr_list": "10.0.0.0/8" }, { "port": 7 }],
+        ["ssh/config/zeroaddress", { "roles": "a" }, { "roles": ["b"] }],
+        ["pki/roles/a", {
+            "allowed_domains": "a", "allow_localhost": false, "key_type": "ec", "key_usage": [], "max_ttl": "9h",
+            "policy_identifiers": "1.2.3", "issuer_ref": "a",
+        }, { "allow_subdomains": true }],
+        ["pki/config/urls", { "ocsp_servers": "http://a.example" }, { "issuing_certificates": ["http://b.example"] }],
+        ["pki/config/cluster", { "path": "https://a.example" }, { "aia_path": "http://b.example" }],
+        ["pki/config/crl", { "auto_rebuild": true }, { "expiry": "48h" }],
+        ["pki/config/auto-tidy", { "enabled": true, "tidy_cert_store": true }, { "tidy_revoked_certs": true }],
+        ["pki/config/acme", { "eab_policy": "always-required" }, { "enabled": true }],
+        ["pki/config/issuers", { "default": "a" }, { "default_follows_latest_issuer": true }],
         ["auth/token/roles/a", { "allowed_policies": "a", "orphan": true, "renewable": false }, uses],
         ["auth/approle/role/a", { "bind_secret_id": false, "secret_id_bound_cidrs": "127.0.0.0/8" }, uses],
         ["auth/userpass/users/a", { "password": SECRET, "token_policies": "a" }, uses],
@@ -276,4 +296,19 @@ async fn an_orphan_root_token_does_not_finish_the_checklist() {
     api(&cluster, "PUT", "auth/token/revoke-self", json!({})).await;
     let orphan = Browser::logged_in(cluster.at(0), orphan["auth"]["client_token"].as_str().unwrap()).await;
     assert_page(&orphan.get("/ui/settings").await, 200, "1 of 5 steps");
+}
+
+#[tokio::test]
+async fn leases_page_has_the_mounts_with_leases() {
+    let (cluster, _) = start().await;
+    let role = json!({ "key_type": "otp", "default_user": "u", "cidr_list": "10.0.0.0/8" });
+    api(&cluster, "PUT", "sys/mounts/ssh", json!({ "type": "ssh" })).await;
+    api(&cluster, "PUT", "ssh/roles/web", role).await;
+    api(&cluster, "PUT", "ssh/creds/web", json!({ "ip": "10.0.0.1" })).await;
+    let policy = json!({ "policy": r#"path "*" { capabilities = ["read", "list", "sudo"] }"# });
+    api(&cluster, "PUT", "sys/policy/viewer", policy).await;
+    let created = api(&cluster, "PUT", "auth/token/create", json!({ "policies": "viewer" })).await;
+    let viewer = Browser::logged_in(cluster.at(0), created["auth"]["client_token"].as_str().unwrap()).await;
+    let page = viewer.get("/ui/access/leases/").await;
+    assert_eq!(texts_after(&page, r#"class="folder" href="/ui/access/leases/"#), ["auth/", "ssh/"]);
 }

@@ -19,7 +19,7 @@ use crate::{
 const HELLO: &str = "aGVsbG8=";
 
 /// Gives every node the HSM "main", which is the token of the fixture.
-fn with_hsm(builder: Builder, fixture: &Fixture, timeout: &str) -> Builder {
+pub fn with_hsm(builder: Builder, fixture: &Fixture, timeout: &str) -> Builder {
     fs::write(fixture.path("pin"), PIN).unwrap();
     let block = format!(
         "key_hsm \"pkcs11\" {{\n name = \"main\"\n lib = {:?}\n token_label = \"zone-a\"\n pin_file = {:?}\n \

@@ -4,5 +4,5 @@ mod access;
 mod clients;
 mod cluster;
 mod faults;
-mod hsm;
+pub mod hsm;
 mod input;

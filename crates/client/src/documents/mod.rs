@@ -11,6 +11,7 @@
 
 mod key_holders;
 mod members;
+mod pki;
 mod status;
 mod transit;
 
@@ -26,7 +27,7 @@ use serde::{
 };
 use serde_json::{Error, Map, Value};
 
-pub use self::{key_holders::*, members::*, status::*, transit::*};
+pub use self::{key_holders::*, members::*, pki::*, status::*, transit::*};
 
 /// Reads a document. It ignores unknown fields, and treats `null` as a missing field.
 ///

@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use super::records;
 use crate::{
     api::console::{
+        certificates,
         endpoints::{Endpoint, Mount},
         form::{Confirmation, Form, FormPage, finish},
         format::{JsonFields as _, Link},
@@ -228,6 +229,7 @@ pub(super) async fn handle_mount(request: &PageRequest, mount: &Mount) -> PageRe
     let mut links = match type_name {
         "kv" => vec![Link::new("Secrets", &secrets::url(&mount.path))],
         "transit" => vec![Link::new("Keys", &keys::url(&mount.path, ""))],
+        "pki" => vec![Link::new("Certificates", &certificates::url(&mount.path))],
         _ => Vec::new(),
     };
     links.extend(records::links(mount));

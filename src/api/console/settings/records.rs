@@ -26,7 +26,7 @@ const PREFIX: &str = "/ui/settings/path/";
 /// The user confirms an action whose path has one of these words.
 const RISKY_WORDS: [&str; 6] = ["rotate", "destroy", "revoke", "delete", "reset", "tidy"];
 /// The words of paths that a title spells differently.
-const WORDS: [(&str, &str); 13] = [
+const WORDS: [(&str, &str); 17] = [
     ("config", "configuration"),
     ("role", "roles"),
     ("key", "keys"),
@@ -34,6 +34,10 @@ const WORDS: [(&str, &str); 13] = [
     ("alias", "aliases"),
     ("enforcement", "enforcements"),
     ("method", "methods"),
+    ("acme", "ACME"),
+    ("ca", "CA"),
+    ("crl", "CRL"),
+    ("urls", "URLs"),
     ("crls", "CRLs"),
     ("id", "ID"),
     ("kes", "KES"),

@@ -146,7 +146,7 @@ impl Migration<'_, '_> {
     }
 
     /// Copies the policy or role at `path`.
-    async fn copy_document(&self, path: &str) -> Result<CopyResult, RequestError> {
+    pub async fn copy_document(&self, path: &str) -> Result<CopyResult, RequestError> {
         let existing = document(&self.target, path).await?;
         self.copy_fields(path, path, document(&self.source, path).await?, existing).await
     }

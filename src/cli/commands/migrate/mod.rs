@@ -12,6 +12,7 @@
 //! - [`api`] sends requests to one of the two servers.
 //! - [`kv`] copies the secrets of KV version 1 and 2.
 //! - [`transit`] copies keys, and [`round_trip`] proves them.
+//! - [`certificates`] copies the roles and settings of `pki` and `ssh`.
 //! - [`mounts`] copies secrets engines and auth methods with their settings.
 //! - [`documents`] copies policies, roles and quotas.
 //! - [`identity`] copies entities and groups, [`aliases`] their aliases, and [`mfa`] login MFA.
@@ -23,6 +24,7 @@
 
 mod aliases;
 mod api;
+mod certificates;
 mod documents;
 mod identity;
 mod kv;
@@ -77,7 +79,7 @@ pub const COMMANDS: &[Command] = &[
                 $ export VAULT_FROM_TOKEN=...\n    \
                 $ {program} migrate vault -from=https://old.example:8200 -from-ca-cert=old-ca.pem\n\n\
                 It copies kv secrets and transit keys with all versions, policies, entities and groups, the \
-                roles of auth methods, quotas, and the settings of mounts. Only -allow-key-export changes the source. At the \
+                roles of auth methods and CAs, quotas, and the settings of mounts. Only -allow-key-export changes the source. At the \
                 end it compares both servers, and lists each difference and each restriction of the source that it \
                 cannot copy.\n\n\
                 Run the command again to continue after an interruption, or to copy what was added to the source \

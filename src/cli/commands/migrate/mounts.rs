@@ -36,12 +36,12 @@ struct Mount {
 }
 
 impl Migration<'_, '_> {
-    /// Copies KV and transit mounts with their content, and reports the other secrets engines.
+    /// Copies secrets engines with their content, and reports those that Keystead lacks.
     pub async fn copy_secrets_engines(&self) -> Result<(), RequestError> {
         let mounts_row = self.add_row("secrets engines", "sys/mounts/");
         for mount in self.mounts("sys/mounts", "").await? {
             let (kind, is_version_2) = kind_and_version(&mount.source);
-            if !matches!(kind, "kv" | "generic" | "transit") {
+            if !matches!(kind, "kv" | "generic" | "transit" | "pki" | "ssh" | "totp") {
                 let reason =
                     format!("secrets engines of type {kind} are not copied; keep the old server for them");
                 self.report_mount(&mount, reason);
@@ -52,6 +52,12 @@ impl Migration<'_, '_> {
             }
             if kind == "transit" {
                 Box::pin(self.copy_transit(&mount.content)).await?;
+            } else if kind == "pki" {
+                Box::pin(self.copy_pki(&mount.content)).await?;
+            } else if kind == "ssh" {
+                Box::pin(self.copy_ssh(&mount.content)).await?;
+            } else if kind == "totp" {
+                Box::pin(self.check_totp(&mount.content)).await?;
             } else if is_version_2 {
                 // A secret can have the name `config`, so the report uses the path of the settings.
                 let config = format!("{}config", mount.content);

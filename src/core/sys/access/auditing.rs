@@ -170,7 +170,7 @@ impl Core {
         let Some(table) = table.filter(|table| !table.devices.is_empty()) else { return };
         // One-time codes are never recorded.
         for (name, _) in table.recorded_headers().filter(|(name, _)| *name != "x-vault-mfa") {
-            if let Some(value) = headers.get(name) {
+            if let Some(value) = headers.get(name).filter(|_| request.header(name).is_none()) {
                 request
                     .headers
                     .push((name.to_owned(), String::from_utf8_lossy(value.as_bytes()).into_owned()));

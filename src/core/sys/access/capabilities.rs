@@ -126,9 +126,13 @@ fn capabilities(
         // The server refuses every request for such a path.
         let Ok(named) = named else { return Ok(Vec::new()) };
         let has_aliases = |operation| aliases::route_with_aliases(&mounts, &named, operation).is_some();
-        lookups += usize::from(has_aliases(Read) || has_aliases(Update));
+        let has_denials = aliases::mount_with_denials(&mounts, &named).is_some();
+        lookups += usize::from(has_denials || has_aliases(Read) || has_aliases(Update));
         if lookups > MAX_LOOKUPS {
             return Err(ApiError::invalid(format!("send at most {MAX_LOOKUPS} paths of keys at a time")));
+        }
+        if aliases::denial(&acl, &named, &mounts, unsealed, txn)?.is_some() {
+            return Ok(Vec::new());
         }
         let mut granted = Vec::new();
         for capability in Capability::ALL.into_iter().filter(|one| *one != Capability::Deny) {
@@ -197,7 +201,10 @@ fn explain(
     let mut path = canonical::request_path(&path, capability.operation(), &mounts)?;
     aliases::resolve(&mut path, capability.operation(), &mounts, unsealed, txn)?;
     let PolicyCheck { allowed, reason, decision } =
-        rights::explain(&acl, capability, &path, &mounts, parameters, wrap_ttl_s);
+        match aliases::denial(&acl, &path, &mounts, unsealed, txn)? {
+            Some(decision) => PolicyCheck { allowed: false, reason: decision.text(), decision },
+            None => rights::explain(&acl, capability, &path, &mounts, parameters, wrap_ttl_s),
+        };
     let sources: Vec<Value> =
         decision.sources.iter().map(|(policy, line)| json!({ "line": line, "policy": policy })).collect();
     let data = json!({

@@ -5,6 +5,7 @@ pub mod allow_list;
 pub mod auditing;
 pub mod capabilities;
 pub mod cors;
+pub mod lease_revocation;
 pub mod leases;
 pub mod mfa;
 pub mod policies;

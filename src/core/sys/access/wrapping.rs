@@ -190,6 +190,7 @@ pub(in crate::core) fn wrap(
         ResponseBody::Raw(_)
         | ResponseBody::Health { .. }
         | ResponseBody::Text { .. }
+        | ResponseBody::Http(_)
         | ResponseBody::Download(_) => {
             return Err(ApiError::invalid(NOT_WRAPPED));
         }

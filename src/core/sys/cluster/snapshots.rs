@@ -103,16 +103,28 @@ impl Core {
         Ok(ResponseBody::NoContent.with_warnings(if context.names_deletions { warnings } else { Vec::new() }))
     }
 
-    /// Logs the deletions of a state that was just restored or recovered, and returns the texts.
+    /// Logs the deletions and the engines' warnings after a restore or a recovery. Returns the texts.
     pub(crate) fn log_pending_deletions(&self) -> Vec<String> {
         // A node that waits for the unseal keys of its snapshot has not restored it yet.
         let Ok((unsealed, replica)) = self.open() else { return Vec::new() };
-        let warnings = match deletions::all(&mut Transaction::begin(&unsealed.barrier, &*replica)) {
+        let mut warnings = match deletions::all(&mut Transaction::begin(&unsealed.barrier, &*replica)) {
             Ok(found) => deletions::warnings(&found),
             Err(error) => vec![format!("Read sys/pending-deletions, which has failed now: {error}")],
         };
         for warning in &warnings {
             tracing::warn!(warning, "the restored data have a pending deletion");
+        }
+        // Engines may have work after a restore.
+        crate::state::tasks::wake();
+        let table =
+            self.mounts.table(&unsealed.barrier, &mut Transaction::begin(&unsealed.barrier, &*replica));
+        for mount in table.iter().flat_map(|table| &table.mounts) {
+            if let Some(warning) =
+                crate::core::registry::engine(mount).and_then(|engine| engine.restore_warning())
+            {
+                tracing::warn!(mount = mount.path, warning, "a restored mount needs attention");
+                warnings.push(format!("{}: {warning}", mount.path));
+            }
         }
         warnings
     }

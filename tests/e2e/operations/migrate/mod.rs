@@ -1,5 +1,6 @@
 //! `migrate vault` copies the data of HashiCorp's `vault` into a cluster.
 
+mod certificates;
 mod keys;
 mod logins;
 
@@ -189,7 +190,7 @@ async fn fill_others(vault: &Vault) {
     let mount = json!({ "type": "kv", "options": { "version": "1" }, "config": { "max_lease_ttl": "90m" } });
     vault.write("sys/mounts/old", mount).await;
     vault.write("old/a b/%41", json!({ "password": "hunter2" })).await;
-    vault.write("sys/mounts/totp", json!({ "type": "totp" })).await;
+    vault.write("sys/mounts/nomad", json!({ "type": "nomad" })).await;
     vault
         .write(
             "sys/policies/acl/app",
@@ -261,7 +262,7 @@ async fn everything_that_the_api_shows_is_copied() {
     assert_eq!(read(&target, "auth/cert/certs/web").await["token_policies"], json!(["app"]));
     assert!(read(&target, "auth/cert/certs/restricted").await.is_null(), "a role without its restriction");
     for (path, text) in [
-        ("totp/", "secrets engines of type totp are not copied"),
+        ("nomad/", "secrets engines of type nomad are not copied"),
         ("auth/cert/certs/restricted", "OCSP is not supported"),
         ("auth/userpass/users/ann", "passwords cannot be read"),
         ("auth/approle/role/web/secret-id", "secret IDs cannot be read"),

@@ -226,7 +226,8 @@ fn next_steps(node_id: &str, cluster_id: &str, epoch: u64, external_ca: bool, mo
     let first = format!(
         "\nNode {node_id} is the only voter of cluster {cluster_id}, epoch {epoch}. Next steps:\n\
          1. Start it and enter the unseal keys (operator unseal). They have not changed.\n{ca}   \
-         Scheduled deletions wait for their whole period again (read sys/pending-deletions).\n"
+         Scheduled deletions wait for their whole period again (read sys/pending-deletions).\n   \
+         If writes were lost, repeat the latest revocations of certificates in pki mounts.\n"
     );
     if mode == RecoveryMode::Copy {
         return first

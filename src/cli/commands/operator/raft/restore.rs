@@ -101,6 +101,10 @@ pub fn run(invocation: &mut Invocation<'_, '_>, flags: &RestoreFlags) -> Outcome
         invocation.ui.error_plain(&format!(
             "Scheduled deletions in the snapshot wait for their whole period again. `{program} read sys/pending-deletions` lists them."
         ));
+        // The mounts of the snapshot are not known here.
+        invocation.ui.error_plain(
+            "If the snapshot has a pki mount, later revocations of certificates are lost. Repeat them.",
+        );
     }
     if replaces_state {
         wait_for_auto_unseal(invocation, &session)?;

@@ -1,28 +1,26 @@
-//! Keys in an HSM.
-//!
-//! [`store::version`](super::store::version) connects each such version to its HSM, so operations
-//! have the same code as for other keys. But they block, and must run in the queue of that HSM.
+//! Keys of engines in an HSM. Calls to an HSM block, and must run in its queue.
 //!
 //! The HSM is not part of a transaction. So a key is created in it before the commit that stores its
-//! version, and destroyed by a task after the commit that removes its version.
+//! version, and destroyed by a task after the commit that removes its version. An engine calls
+//! [`destroy_unless_stored`] before each request and task, and passes the task [`DESTROY`] to [`destroy`].
 
 use std::sync::Arc;
 
-use keystead_keys::{Hsm as _, Key, StoredVersion, format_id};
+use keystead_keys::{Hsm as _, KeyType, StoredVersion};
 
+use super::MountView;
 use crate::{
-    framework::MountView,
     logical::{ApiError, KeyErrorCode},
-    seal::{KeyHsm, object_label},
+    seal::KeyHsm,
     state::Preparation,
 };
 
 /// The task that destroys keys in an HSM. The name of the HSM and the ids of the keys follow.
 pub const DESTROY: &str = "destroy-in-hsm";
 
-/// A version that an HSM has generated for this request or task.
+/// A version that an HSM has generated for this request or task, and the result of its first use.
 #[derive(Clone)]
-struct Generated(StoredVersion);
+struct Generated(StoredVersion, Result<Vec<u8>, ApiError>);
 
 /// Returns the HSM with this name, or [`KeyErrorCode::Unavailable`] if this node does not have it.
 pub fn find(name: &str, view: &MountView) -> Result<Arc<KeyHsm>, ApiError> {
@@ -43,26 +41,36 @@ pub fn work<T: Send + Sync + 'static>(
     Ok(Preparation::new(async move { hsm.run(move || work(&used)).await? }))
 }
 
-/// Generates the latest version of `key` in its HSM, which has the name `name`.
-pub fn generate(name: &str, key: &Key, view: &mut MountView) -> Result<StoredVersion, ApiError> {
-    if key.latest_version == 1 && view.hsm(name).is_none() {
-        // The client has chosen this name, so the request is at fault.
-        return Err(ApiError::invalid(not_configured(name)));
-    }
-    let (key_type, now_ms) = (key.key_type, view.now_ms());
+/// Checks the name of an HSM that a client has chosen for a new key.
+pub fn check_name(name: &str, view: &MountView) -> Result<(), ApiError> {
+    view.hsm(name).map(drop).ok_or_else(|| ApiError::invalid(not_configured(name)))
+}
+
+/// Generates a key in the HSM with this name. The caller must store it, or fail.
+///
+/// `first_use` runs in the same turn of the HSM's queue, for example to sign the key's own certificate.
+pub fn generate(
+    name: &str,
+    key_type: KeyType,
+    view: &mut MountView,
+    first_use: impl FnOnce(&StoredVersion) -> Result<Vec<u8>, ApiError> + Send + 'static,
+) -> Result<(StoredVersion, Vec<u8>), ApiError> {
+    let now_ms = view.now_ms();
     // The work depends on no record. So it is never repeated, which would leave a key in the HSM.
     view.unbind_all();
     view.prepare(|view| {
-        work(name, view, move |hsm| Ok(Generated(StoredVersion::generate_in(hsm, key_type, now_ms)?)))
+        work(name, view, move |hsm| {
+            let version = StoredVersion::generate_in(hsm, key_type, now_ms)?;
+            let used = first_use(&version);
+            Ok(Generated(version, used))
+        })
     })?;
     let replaced = || ApiError::Busy("the key was replaced meanwhile; try again".to_owned());
-    let Generated(version) = view.try_prepared().ok_or_else(replaced)?;
+    let Generated(version, used) = view.try_prepared().ok_or_else(replaced)?;
     let object = version.hsm_object().filter(|(hsm, _)| *hsm == name && version.key_type == key_type);
     let (_, id) = object.ok_or_else(replaced)?;
     view.cancel(&[DESTROY, name, &hex::encode(id)])?;
-    let (key_id, number, label) = (format_id(&key.id), key.latest_version, object_label(id));
-    view.after_commit(move || tracing::info!(key_id, version = number, label, "a transit key is in an HSM"));
-    Ok(version)
+    Ok((version, used?))
 }
 
 /// Schedules the destruction of the key that an HSM has just generated, if there is one.
@@ -70,7 +78,7 @@ pub fn generate(name: &str, key: &Key, view: &mut MountView) -> Result<StoredVer
 /// It stays scheduled if the request fails, or finds that a concurrent one has created its key.
 /// Otherwise [`generate`] cancels it in the same transaction.
 pub fn destroy_unless_stored(view: &mut MountView) -> Result<(), ApiError> {
-    if let Some(Generated(version)) = view.try_prepared() {
+    if let Some(Generated(version, _)) = view.try_prepared() {
         destroy_later([&version], view)?;
         view.keep_writes();
     }

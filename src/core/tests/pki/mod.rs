@@ -1,0 +1,4 @@
+//! The rules of the engine `pki`.
+
+mod acme;
+mod issuing;

@@ -1,0 +1,146 @@
+//! How an engine issues a secret with a lease. `docs/design/leases.md` explains the steps.
+
+use std::time::Duration;
+
+use serde_json::{Map, Value};
+use tokio::time::{Instant, sleep_until};
+
+use super::{EngineRequest, MountView};
+use crate::{
+    lease::secret::{LeaseTerms, SecretLease, Stage},
+    logical::{ApiError, HandlerResult, Logical, ResponseBody, record::Record},
+    token::token_hash,
+};
+
+/// Time from the intent until the call that creates a secret is cancelled.
+const CALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time from the intent until a cancelled call has no more effect, in milliseconds.
+const SETTLE_MS: u64 = 90_000;
+
+/// Why another system has not created a secret. The client gets the error inside.
+#[derive(Debug, Clone)]
+pub enum CallError {
+    /// Nothing has changed, for example without a connection. The lease is deleted.
+    NoEffect(ApiError),
+    /// The call has ended, and may have done a part of its work. The lease is revoked.
+    Failed(ApiError),
+    /// The call may still be running. The lease is revoked now, and again when that is impossible.
+    Unknown(ApiError),
+}
+
+/// The key of a pending lease, and the result of its call.
+#[derive(Clone)]
+struct Creation(String, Result<Map<String, Value>, CallError>);
+
+impl MountView<'_> {
+    /// Returns `data` with a new lease, for a secret that this transaction creates.
+    ///
+    /// `secret` is what the engine needs to renew and revoke it: see [`leased`](Self::leased).
+    pub fn lease(
+        &mut self,
+        request: &EngineRequest<'_>,
+        terms: &LeaseTerms,
+        secret: &impl Record,
+        data: Map<String, Value>,
+    ) -> HandlerResult {
+        let lease = self.new_lease(request, terms, secret)?;
+        self.issue(request, lease, data)
+    }
+
+    /// Like [`lease`](Self::lease), for a secret that the future of `create` makes in another system.
+    ///
+    /// It commits a pending lease, awaits the future once, and runs the handler again. That run
+    /// ignores its arguments, and responds with the future's data. The future is dropped after 30
+    /// seconds, and the other system must give up its work within 60 more.
+    pub fn lease_after_call<F>(
+        &mut self,
+        request: &EngineRequest<'_>,
+        terms: &LeaseTerms,
+        secret: &impl Record,
+        create: impl FnOnce(&SecretLease) -> F,
+    ) -> HandlerResult
+    where
+        F: Future<Output = Result<Map<String, Value>, CallError>> + Send + 'static,
+    {
+        if let Some(creation) = self.try_prepared() {
+            return self.complete(request, creation);
+        }
+        let mut lease = self.new_lease(request, terms, secret)?;
+        lease.extend(0, request.limits, self.now_ms())?;
+        lease.unsettled_until_ms = self.now_ms() + SETTLE_MS;
+        lease.schedule(lease.unsettled_until_ms, self.txn)?;
+        let (key, call) = (lease.key().to_owned(), call_until(Instant::now() + CALL_TIMEOUT, create(&lease)));
+        Err(self.commit_and_call(async { Creation(key, call.await) }))
+    }
+
+    /// Reads the record that the engine has stored with a lease.
+    pub fn leased<T: Record>(&mut self, lease: &SecretLease) -> Result<T, ApiError> {
+        lease.secret(self.txn)
+    }
+
+    fn new_lease(
+        &mut self,
+        request: &EngineRequest<'_>,
+        terms: &LeaseTerms,
+        secret: &impl Record,
+    ) -> Result<SecretLease, ApiError> {
+        let mut lease =
+            SecretLease::new(request.original.path.as_str(), request.mount.id, terms, self.now_ms());
+        if let Some(caller) = request.caller {
+            let token = request.original.token.as_ref();
+            lease.bind_to(caller, token.and_then(|token| token_hash(&request.unsealed.token_key, token)))?;
+        }
+        lease.insert(secret, request.unsealed, self.txn)?;
+        Ok(lease)
+    }
+
+    /// Stores the result of the call of a pending lease.
+    fn complete(&mut self, request: &EngineRequest<'_>, Creation(key, result): Creation) -> HandlerResult {
+        let revoked = || ApiError::invalid("the lease was revoked while its secret was being created");
+        let mut lease = SecretLease::load(&key, self.txn)?.ok_or_else(revoked)?;
+        if !matches!(result, Err(CallError::Unknown(_))) {
+            lease.unsettled_until_ms = 0;
+        }
+        let error = match result {
+            Ok(data) if lease.stage == Stage::Pending => return self.issue(request, lease, data),
+            Ok(_) => lease.end(self.txn).map(|()| revoked())?,
+            Err(CallError::NoEffect(error)) => lease.delete(self.txn).map(|()| error)?,
+            Err(CallError::Failed(error) | CallError::Unknown(error)) => {
+                lease.end(self.txn).map(|()| error)?
+            }
+        };
+        self.keep_writes();
+        Err(error)
+    }
+
+    fn issue(
+        &mut self,
+        request: &EngineRequest<'_>,
+        mut lease: SecretLease,
+        data: Map<String, Value>,
+    ) -> HandlerResult {
+        let fields = lease.extend(0, request.limits, self.now_ms())?;
+        lease.activate(request.unsealed, self.txn)?;
+        let engine = request.mount.engine.clone();
+        self.after_commit(move || {
+            metrics::counter!("keystead_secret_leases_issued_total", "engine" => engine).increment(1);
+        });
+        Ok(ResponseBody::Logical(Logical { data: Some(data), ..fields }))
+    }
+}
+
+/// Awaits a call. It makes no further step after the deadline, also in a process that was paused.
+async fn call_until<T>(
+    deadline: Instant,
+    call: impl Future<Output = Result<T, CallError>>,
+) -> Result<T, CallError> {
+    let (mut call, mut timer) = (Box::pin(call), Box::pin(sleep_until(deadline)));
+    std::future::poll_fn(|context| {
+        if timer.as_mut().poll(context).is_pending() && Instant::now() < deadline {
+            return call.as_mut().poll(context);
+        }
+        let text = "the other server did not create the secret in time; check that server, and try again";
+        Err(CallError::Unknown(ApiError::Internal(text.to_owned()))).into()
+    })
+    .await
+}
