@@ -43,6 +43,16 @@ groups:
       - alert: CertificateExpires
         expr: keystead_listener_certificate_not_after_seconds - time() < 21 * 86400
         annotations: { summary: "{{ $labels.instance }} needs a new certificate. Run: setup-ha.sh rotate-certs" }
+      - alert: IssuerExpires
+        expr: (max by (mount, issuer) (keystead_pki_issuer_not_after_seconds) > 0) - time() < 30 * 86400
+        annotations: { summary: "The issuer {{ $labels.issuer }} of {{ $labels.mount }} expires soon or has expired. Rotate it, then delete it or remove its usage issuing-certificates." }
+      - alert: CrlNotRenewed
+        expr: max by (mount, issuer) (keystead_pki_crl_overdue_seconds) > 60
+        for: 5m
+        annotations: { summary: "The CRL of the issuer {{ $labels.issuer }} of {{ $labels.mount }} is not renewed and will expire. For the reason, run: keystead read {{ $labels.mount }}crl/rotate" }
+      - alert: LeasesNotRevoked
+        expr: max(vault_expire_num_irrevocable_leases) > 0
+        annotations: { summary: "Secrets are still valid although their leases have ended. For the reasons, run: keystead read sys/leases type=irrevocable" }
       - alert: DiskAlmostFull
         expr: keystead_node_disk_low == 1
         annotations: { summary: "Free space on {{ $labels.instance }}, or enlarge its disk." }

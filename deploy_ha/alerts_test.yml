@@ -150,6 +150,38 @@ tests:
           - exp_labels: { instance: a }
             exp_annotations: { summary: "The disk of a will be full within a day. Free space, or enlarge it." }
 
+  # A CA ages, and its HSM fails. Standby nodes and deleted issuers report zero.
+  - interval: 1m
+    input_series:
+      - { series: 'keystead_pki_issuer_not_after_seconds{instance="a",mount="pki/",issuer="ca"}', values: 2595600x70 } # 30 days and an hour
+      - { series: 'keystead_pki_issuer_not_after_seconds{instance="b",mount="pki/",issuer="ca"}', values: 0x70 }
+      - { series: 'keystead_pki_issuer_not_after_seconds{instance="a",mount="pki/",issuer="deleted"}', values: 0x70 }
+      - { series: 'keystead_pki_crl_overdue_seconds{instance="a",mount="pki/",issuer="ca"}', values: 0x30 0+60x40 }
+    alert_rule_test:
+      - { eval_time: 59m, alertname: IssuerExpires }
+      - eval_time: 61m
+        alertname: IssuerExpires
+        exp_alerts:
+          - exp_labels: { mount: pki/, issuer: ca }
+            exp_annotations: { summary: "The issuer ca of pki/ expires soon or has expired. Rotate it, then delete it or remove its usage issuing-certificates." }
+      - { eval_time: 35m, alertname: CrlNotRenewed }
+      - eval_time: 40m
+        alertname: CrlNotRenewed
+        exp_alerts:
+          - exp_labels: { mount: pki/, issuer: ca }
+            exp_annotations: { summary: "The CRL of the issuer ca of pki/ is not renewed and will expire. For the reason, run: keystead read pki/crl/rotate" }
+
+  # Revocations that keep failing.
+  - interval: 1m
+    input_series:
+      - { series: 'vault_expire_num_irrevocable_leases{instance="a"}', values: 0 0 3 }
+    alert_rule_test:
+      - { eval_time: 1m, alertname: LeasesNotRevoked }
+      - eval_time: 2m
+        alertname: LeasesNotRevoked
+        exp_alerts:
+          - exp_annotations: { summary: "Secrets are still valid although their leases have ended. For the reasons, run: keystead read sys/leases type=irrevocable" }
+
   # Leaders without a schedule.
   - interval: 1m
     input_series:
