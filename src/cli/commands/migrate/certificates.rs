@@ -186,12 +186,19 @@ impl Migration<'_, '_> {
         let row = self.add_row("settings", &format!("{mount}config/"));
         let (any_address, ca) = (format!("{mount}config/zeroaddress"), format!("{mount}config/ca"));
         if self.selection.contains(&any_address) {
-            self.count(row, &any_address, self.copy_document(&any_address)).await?;
+            self.count(row, &any_address, self.copy_zero_address(&any_address)).await?;
         }
         if self.selection.contains(&ca) {
             self.count(row, &ca, self.compare_ssh_ca(&ca)).await?;
         }
         Ok(())
+    }
+
+    async fn copy_zero_address(&self, path: &str) -> Result<CopyResult, RequestError> {
+        // After its last role was deleted, the list is empty. No server accepts that in a write.
+        let has_roles = |fields: &Fields| !fields.values().all(is_default);
+        let (source, target) = (self.source.read(path).await?, self.target.read(path).await?);
+        self.copy_fields(path, path, source.filter(has_roles), target.filter(has_roles)).await
     }
 
     async fn compare_ssh_ca(&self, path: &str) -> Result<CopyResult, RequestError> {

@@ -257,6 +257,10 @@ pub async fn document(api: &Api, path: &str) -> Result<Option<Fields>, RequestEr
     if fields.contains_key("bind_secret_id") {
         fields.extend(api.read(&format!("{path}/role-id")).await?.unwrap_or_default());
     }
+    // In a role of pki, both values mean SHA-256. Which one a server stores depends on its CA.
+    if let Some(bits) = fields.get_mut("signature_bits").filter(|bits| **bits == 256) {
+        *bits = 0.into();
+    }
     // Remove the counter of a quota, and deprecated names such as `policies` for `token_policies`.
     let names: Vec<String> = fields.keys().cloned().collect();
     fields.retain(|name, _| {

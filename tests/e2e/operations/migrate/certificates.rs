@@ -64,8 +64,9 @@ async fn fill(vault: &Vault) -> Vec<&'static str> {
 async fn clients_of_the_old_root_trust_the_new_cluster() {
     let (vault, cluster) = (Vault::start().await, one_node().ready().await.unwrap());
     let (target, address) = (cluster.at(0).client(), &vault.address);
+    let at_vault = format!("VAULT_ADDR={address} VAULT_TOKEN=root");
     let init = format!(
-        "export VAULT_ADDR={address} VAULT_TOKEN=root; keystead pki init -domain=a.test
+        "export {at_vault}; keystead pki init -domain=a.test
         keystead read -field=certificate pki-root/cert/ca >root.pem"
     );
     guide::run(&cluster, &init).await;
@@ -84,7 +85,8 @@ async fn clients_of_the_old_root_trust_the_new_cluster() {
     for path in paths {
         let copy = read(&target, path).await;
         for (name, value) in read(&vault.client, path).await.as_object().unwrap() {
-            assert!(copy[name] == *value || value.is_null(), "{path}: {name} is {}, not {value}", copy[name]);
+            let is_unset = value.is_null() || (name == "signature_bits" && *value == 0);
+            assert!(copy[name] == *value || is_unset, "{path}: {name} is {}, not {value}", copy[name]);
         }
     }
 
@@ -104,6 +106,8 @@ async fn clients_of_the_old_root_trust_the_new_cluster() {
     vault.write("pki/config/issuers", follows).await;
     let issuer = json!({ "issuer_name": "issuing-1", "leaf_not_after_behavior": "truncate" });
     vault.write("pki/issuer/default", issuer).await;
+    guide::run(&cluster, &format!("keystead delete ssh/roles/otp\n{at_vault} keystead delete ssh/roles/otp"))
+        .await;
     let changed = run().await;
     assert_to_do(&changed, &[("pki/config/issuers", "default_follows_latest_issuer")]);
     assert!(changed.1.to_string().contains("are not copied: leaf_not_after_behavior"), "{:#}", changed.1);
