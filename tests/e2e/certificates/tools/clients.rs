@@ -65,6 +65,8 @@ async fn pki_commands_of_vault_agree_with_ours() {
     let (cluster, vault) = (one_node().ready().await.unwrap(), vault_program());
     let script = format!(
         "keystead pki init -domain=a.test
+        keystead write pki/config/crl auto_rebuild=true; keystead write pki/tidy tidy_cert_store=true
+        until [ $(keystead read -field=state pki/tidy-status) = Finished ]; do sleep 0.1; done
         {vault:?} pki reissue -issuer_name=next pki-root/issuer/default pki/issuer/default pki
         for line in 'verify-sign pki-root/issuer/default pki/issuer/next' 'verify-sign pki/issuer/default pki/issuer/next' \
             'list-intermediates -use_names pki-root/issuer/default' 'list-intermediates -format=json pki/issuer/next pki'; do

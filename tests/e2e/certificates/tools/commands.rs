@@ -153,7 +153,7 @@ async fn reissue_keeps_names_and_constraints() {
                 grep -vE '(..:){5}|Not |^ *[0-9a-f:]*$' >$name.txt
         done
         grep 10.1.0.0/255.255.0.0 a.txt; diff a.txt b.txt; diff a.txt c.txt
-        keystead pki issue -issuer_name=d pki/issuer/a pki common_name=D key_type=ec ttl=1h";
+        keystead pki issue -issuer_name=d pki/issuer/a pki common_name=d.a.test key_type=ec ttl=1h";
     guide::run(&cluster, script).await;
     let cli = cluster.cli(0);
     for (parent, has_signed) in [("a", true), ("b", false), ("c", true)] {
