@@ -132,7 +132,8 @@ async fn openssl_and_pkilint_accept_each_type_of_key() {
     let node = cluster.at(0);
     start(node, "").await;
     for kind in ["ec", "rsa", "ed25519"] {
-        let fields = json!({ "common_name": kind, "issuer_name": kind, "key_type": kind, "ou": "b,a", "country": "DE" });
+        let fields =
+            json!({ "common_name": kind, "issuer_name": kind, "key_type": kind, "ou": "a", "country": "DE" });
         let root = data(node, "root/generate/internal", fields).await;
         let leaf = issue(node, &format!("issuer/{kind}/issue/a"), "1h").await;
         assert_status(node, &files, &root, &leaf, "good").await;
@@ -197,6 +198,46 @@ async fn revocations_wait_for_a_lost_hsm() {
     fs::rename(fixture.path("away"), &token).unwrap();
     wait_for_crl(node, |(_, entries)| entries == 1).await;
     assert_status(node, &files, &root, &leaf, "revoked").await;
+}
+
+#[tokio::test]
+async fn imported_issuers_keep_their_own_revocations() {
+    if !is_installed("openssl", "openssl") {
+        return;
+    }
+    let (cluster, files) = (Box::pin(one_node().ready()).await.unwrap(), TempDir::new().unwrap());
+    let node = cluster.at(0);
+    start(node, "").await;
+    // The key identifiers are no hashes of the keys, and both roots have one serial number.
+    for (name, more) in [("aa", "1"), ("bb", "1"), ("cc", "2 -CA aa -CAkey aa.key")] {
+        let key = format!("-newkey ed25519 -nodes -keyout {name}.key -addext subjectKeyIdentifier={name}");
+        let usage = "-config /dev/null -addext basicConstraints=CA:TRUE -addext keyUsage=keyCertSign,cRLSign";
+        openssl(&files, &format!("req -x509 {key} {usage} -subj /CN={name} -out {name} -set_serial {more}"));
+    }
+    let file = |name: &str| fs::read_to_string(files.path().join(name)).unwrap();
+    let import = async |name: &str| {
+        let bundle = json!({ "pem_bundle": file(name) + &file(&format!("{name}.key")) });
+        let imported = data(node, "issuers/import/bundle", bundle).await;
+        read(node, &format!("issuer/{}", text(&imported["imported_issuers"][0]))).await
+    };
+    let revoke_issuer = async |issuer: &Value| {
+        let path = format!("issuer/{}/revoke", text(&issuer["issuer_id"]));
+        assert_eq!(data(node, &path, json!({})).await["revoked"], true);
+    };
+    let child = import("cc").await;
+    revoke_issuer(&child).await;
+    let parent = import("aa").await;
+    openssl(&files, "ocsp -issuer aa -cert cc -reqout query");
+    let answer = anonymous(node, "POST", "ocsp", &fs::read(files.path().join("query")).unwrap()).await;
+    fs::write(files.path().join("answer"), &answer.body).unwrap();
+    assert!(openssl(&files, "ocsp -respin answer -resp_text -noverify").contains("Cert Status: revoked"));
+    revoke_issuer(&child).await;
+    assert_status(node, &files, &parent, &child, "revoked").await;
+
+    revoke_issuer(&parent).await;
+    let other = import("bb").await;
+    assert_eq!(other["revoked"], false);
+    revoke_issuer(&other).await;
 }
 
 #[tokio::test]

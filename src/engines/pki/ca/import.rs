@@ -105,7 +105,9 @@ fn import(
             continue;
         }
         let mut issuer = StoredIssuer::new(uuid::random(), certificate, view.now_ms());
-        issuer.revoked_ms = revocation::status(&certificate.serial, view)?.map(|revoked| revoked.revoked_ms);
+        issuer.revoked_ms = revocation::status(&certificate.serial, view)?
+            .filter(|revoked| revoked.issuer_name == certificate.issuer)
+            .map(|revoked| revoked.revoked_ms);
         issuer.usage.issuing = issuer.revoked_ms.is_none();
         issuers.add(&issuer.id, true);
         new.push(issuer);

@@ -87,7 +87,8 @@ pub fn routes() -> Vec<EngineRoute> {
 }
 
 fn read_delta(_: &EngineRequest<'_>, _: NoFields, _: &mut MountView) -> HandlerResult {
-    Err(ApiError::NotFoundBecause(config::NO_DELTA.to_owned()))
+    // `vault pki health-check` stops at an error without the words "unable to find".
+    Err(ApiError::NotFoundBecause(format!("unable to find a delta CRL. {}", config::NO_DELTA)))
 }
 
 fn rotate_delta(_: &EngineRequest<'_>, _: NoFields, _: &mut MountView) -> HandlerResult {

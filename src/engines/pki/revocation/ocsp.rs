@@ -18,7 +18,6 @@ use x509_ocsp::{
 };
 
 use super::{
-    authority,
     config::{Config, checked_s},
     status,
 };
@@ -137,7 +136,7 @@ fn response_data(
             _ if !names_issuer(&cert_id, issuer) => CertStatus::unknown(),
             // Roles with `no_store` leave no record, so "good" means only "not revoked".
             None => CertStatus::good(),
-            Some(revoked) if revoked.authority != authority::of(issuer) => CertStatus::unknown(),
+            Some(revoked) if !revoked.is_from(issuer) => CertStatus::unknown(),
             Some(revoked) => CertStatus::revoked(RevokedInfo {
                 revocation_time: time(revoked.revoked_ms),
                 revocation_reason: CrlReason::try_from(u32::from(revoked.reason))

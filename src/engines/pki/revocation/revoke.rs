@@ -38,10 +38,20 @@ pub struct Revoked {
     pub issuer_id: String,
     /// Id of the authority that has signed the certificate.
     pub(super) authority: String,
+    /// The name of the issuer in the certificate, in DER. Another CA may use the same serial number.
+    pub issuer_name: Vec<u8>,
     /// The `CRLReason` (RFC 5280, section 5.3.1). 0 is unspecified.
     pub(super) reason: u8,
 }
 record!(Revoked);
+
+impl Revoked {
+    /// Whether the certificate is from this issuer, which the mount may have got after the revocation.
+    pub(super) fn is_from(&self, issuer: &Issuer) -> bool {
+        self.authority == authority::of(issuer)
+            || (self.issuer_id.is_empty() && self.issuer_name == issuer.certificate.subject.der)
+    }
+}
 
 #[derive(Deserialize, JsonSchema)]
 pub struct RevokeFields {
@@ -139,7 +149,8 @@ fn add(
     entries::append(list, certificate.not_after_s.unsigned_abs(), entry, view)?;
     crl::publish_entry(list, view)?;
     let issuer_id = issuer.map(|issuer| issuer.id.clone()).unwrap_or_default();
-    let revoked = Revoked { revoked_ms, issuer_id, authority, reason };
+    let revoked =
+        Revoked { revoked_ms, issuer_id, authority, issuer_name: certificate.issuer.clone(), reason };
     view.put(&[REVOKED, &serial], &revoked)?;
     // An almost full disk must not keep a stolen key valid.
     view.mark_delete();
@@ -261,16 +272,21 @@ fn respond(certificate: &Certificate, view: &mut MountView) -> HandlerResult {
 /// Handles `issuer/{issuer_ref}/revoke`.
 pub fn issuer(request: &EngineRequest<'_>, _: NoFields, view: &mut MountView) -> HandlerResult {
     let issuer = Issuer::require(request.param("issuer_ref"), view)?;
-    if issuer.revoked_ms.is_some() {
-        return Ok(ResponseBody::data(issuer.to_json()));
-    }
     let (certificate, all) = (&issuer.certificate, Issuer::all(view)?);
     let parent =
         all.iter().find(|other| other.id != issuer.id && certificate.is_signed_by(&other.certificate));
     let is_root = certificate.is_self_signed();
     let signed_by = parent.or(is_root.then_some(&issuer)).map(|issuer| &**issuer);
+    // Many roots have the serial number 1. They are on no CRL, so they need no record.
+    let is_taken = status(&certificate.serial, view)?.is_some_and(|other| !other.is_from(&issuer));
+    // A repeated request reaches the CRL of a parent that was imported meanwhile.
+    let revoked_ms =
+        if is_root && is_taken { view.now_ms() } else { add(certificate, signed_by, 0, view)?.revoked_ms };
+    if issuer.revoked_ms.is_some() {
+        return Ok(ResponseBody::data(issuer.to_json()));
+    }
     let mut stored = issuer.stored.clone();
-    stored.revoked_ms = Some(add(certificate, signed_by, 0, view)?.revoked_ms);
+    stored.revoked_ms = Some(revoked_ms);
     (stored.usage.issuing, stored.modified_ms) = (false, view.now_ms());
     stored.save(view)?;
     crl::refresh(view)?;
