@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     framework::{EngineRequest, MountView},
-    logical::{ApiError, HandlerResult, ResponseBody, fields::NoFields, json, record::record, uuid},
+    logical::{ApiError, HandlerResult, Logical, ResponseBody, fields::NoFields, json, record::record, uuid},
     secret::{SecretBytes, fill_random},
 };
 
@@ -86,7 +86,7 @@ pub(super) fn delete(request: &EngineRequest<'_>, _: NoFields, view: &mut MountV
         return Ok(ResponseBody::NoContent.with_warnings(vec![format!("No key id found with id: {id}")]));
     }
     view.delete(&[ACME, UNUSED, id])?;
-    Ok(ResponseBody::NoContent)
+    Ok(ResponseBody::Logical(Logical::default()))
 }
 
 /// Checks the binding of a new account with the key `account_key`, and uses it up.

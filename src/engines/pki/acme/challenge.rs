@@ -1,7 +1,8 @@
 //! Authorizations and their challenges (RFC 8555, section 7.5).
 //!
 //! The first check of a challenge runs in the request that accepts it, so most clients never wait.
-//! After a failure, a scheduled task repeats the check, also on the next leader.
+//! After a failure, a scheduled task repeats the check, also on the next leader. If the tasks of other
+//! clients delay it, the next request for the state does the check. Requests get fair turns.
 
 use std::{sync::Arc, time::Duration};
 
@@ -82,6 +83,13 @@ impl Authorization {
         }
     }
 
+    /// Returns the type of the accepted challenge, if the task for its next check is late.
+    fn overdue(&self, now_ms: u64) -> Option<Method> {
+        let accepted = self.accepted.as_ref().filter(|_| self.status() == Status::Pending)?;
+        let late_ms = accepted.checked_ms + RETRY_DELAY_MS * u64::from(accepted.checks + 1);
+        (now_ms >= late_ms).then_some(accepted.method)
+    }
+
     fn challenge_json(&self, method: Method, id: &str, directory: &Directory<'_>) -> Value {
         let url = directory.url(&format!("challenge/{id}/{}", method.name()));
         let status = self.accepted.as_ref().map_or(Status::Pending, |accepted| accepted.status);
@@ -126,6 +134,8 @@ pub(super) fn update_authorization(
         }
         order.authorizations[index].is_deactivated = true;
         order.save(view)?;
+    } else if let Some(method) = order.authorizations[index].overdue(view.now_ms()) {
+        check(&directory.server, &account, &mut order, index, method, REQUEST_WAIT, view)?;
     }
     let authorization = &order.authorizations[index];
     let challenge = |method: &Method| authorization.challenge_json(*method, id, directory);
@@ -153,13 +163,16 @@ pub(super) fn accept(
     let (mut order, index) = find(&account.id, id, view)?.ok_or_else(missing)?;
     let authorization = &order.authorizations[index];
     let method = *authorization.methods().iter().find(|method| method.name() == name).ok_or_else(missing)?;
-    if !message.payload.is_empty() && authorization.accepted.is_none() {
+    let is_first = !message.payload.is_empty() && authorization.accepted.is_none();
+    if is_first {
         message.fields::<IgnoredAny>()?;
         if authorization.is_deactivated || view.now_ms() >= order.expires_ms {
             return Kind::Malformed
                 .fail("the authorization is deactivated or has expired; create a new order");
         }
-        check(&directory.server, &account, &mut order, index, method, view)?;
+    }
+    if is_first || authorization.overdue(view.now_ms()).is_some() {
+        check(&directory.server, &account, &mut order, index, method, REQUEST_WAIT, view)?;
     }
     let authorization = &order.authorizations[index];
     let up = format!("<{}>;rel=\"up\"", directory.url(&format!("authorization/{id}")));
@@ -176,7 +189,7 @@ pub(super) fn retry(account: &str, id: &str, view: &mut MountView) -> Result<(),
     match Server::if_enabled(view)?.zip(Account::load(account, view)?) {
         Some((server, account)) if account.check_usable(&server).is_ok() => {
             let method = accepted.method;
-            check(&server, &account, &mut order, index, method, view)
+            check(&server, &account, &mut order, index, method, TASK_WAIT, view)
         }
         _ => {
             accepted.status = Status::Invalid;
@@ -202,6 +215,7 @@ fn check(
     order: &mut Order,
     index: usize,
     method: Method,
+    wait: Duration,
     view: &mut MountView,
 ) -> Result<(), ApiError> {
     let id = order.authorization_id(index);
@@ -210,7 +224,6 @@ fn check(
         let expected = format!("{token}.{}", account.key.thumbprint());
         let validation =
             Validation { method, host: identifier.without_wildcard(), token: token.clone(), expected };
-        let wait = if accepted.is_none() { REQUEST_WAIT } else { TASK_WAIT };
         Ok(Preparation::new(run_in_turn(Arc::clone(server), validation, wait)))
     })?;
     let checked: Checked = view.prepared()?;

@@ -11,7 +11,7 @@ use super::{
     request::{Reply, json_response},
 };
 use crate::{
-    engines::pki::{ca::Issuer, config::Cluster, roles::Role},
+    engines::pki::{ca::Issuer, config::Cluster, roles::Role, x509::AltNames},
     framework::{EngineRequest, MountView, NamedRecord},
     logical::ApiError,
 };
@@ -74,12 +74,18 @@ impl<'a> Directory<'a> {
         if !self.issuer.usage.issuing || self.issuer.key_id.is_empty() {
             return Err(misconfigured("issuer missing proper issuance usage or key"));
         }
+        let mut names = AltNames::default();
         match identifier {
-            Identifier::Dns(name) if self.role.allows_name(name) => Ok(()),
-            Identifier::Ip(_) if self.role.allow_ip_sans => Ok(()),
-            _ => Kind::RejectedIdentifier
-                .fail(format!("the role of this directory does not allow {identifier}")),
+            Identifier::Dns(name) if self.role.allows_name(name) => names.dns.push(name.clone()),
+            Identifier::Ip(ip) if self.role.allow_ip_sans => names.ips.push(*ip),
+            _ => {
+                return Kind::RejectedIdentifier
+                    .fail(format!("the role of this directory does not allow {identifier}"));
+            }
         }
+        let refuse =
+            |why: String| Kind::RejectedIdentifier.because(format!("the issuer has name constraints: {why}"));
+        self.issuer.check_constraints(&names).map_err(refuse)
     }
 }
 

@@ -30,6 +30,18 @@ pub struct Authority {
     stores: bool,
 }
 
+impl Issuer {
+    /// Checks names against the name constraints on the first path from the issuer to a root.
+    pub fn check_constraints(&self, names: &AltNames) -> Result<(), String> {
+        let (mut next, mut above) = (Some(&self.certificate), self.above.iter());
+        while let Some(ca) = next {
+            ca.check_constraints(names)?;
+            next = above.find(|parent| parent.subject.der == ca.issuer && ca.subject.der != ca.issuer);
+        }
+        Ok(())
+    }
+}
+
 impl Authority {
     /// Returns the issuer in the path of a request, or else that of the role.
     pub fn of(request: &EngineRequest<'_>, role: &Role, view: &mut MountView) -> Result<Self, ApiError> {
@@ -85,18 +97,13 @@ impl Authority {
         all.filter(|ca| with_roots || !is_root(ca)).map(|ca| ca.der.as_slice()).collect()
     }
 
-    /// Checks names against the name constraints on the first path from the issuer to a root.
+    /// Refuses names outside of the name constraints, with the error of Vault.
     pub fn check_constraints(&self, names: &AltNames) -> Result<(), ApiError> {
-        let (mut next, mut above) = (Some(&self.issuer.certificate), self.issuer.above.iter());
-        while let Some(ca) = next {
-            ca.check_constraints(names).map_err(|why| {
-                refusal(format!(
-                    "x509: a root or intermediate certificate is not authorized to sign for this name: {why}"
-                ))
-            })?;
-            next = above.find(|parent| parent.subject.der == ca.issuer && ca.subject.der != ca.issuer);
-        }
-        Ok(())
+        self.issuer.check_constraints(names).map_err(|why| {
+            refusal(format!(
+                "x509: a root or intermediate certificate is not authorized to sign for this name: {why}"
+            ))
+        })
     }
 
     /// Signs a certificate for the key of a client, and stores it unless the role says otherwise.

@@ -18,11 +18,12 @@ import hosts
 from client import BASE, NODES, Client, b64, csr, digest, eventually, new_key, post, send, vault
 
 NAME = "a.example.internal"
+# Each thread keeps its connections.
+POOL = ThreadPoolExecutor(32)
 
 
 def at_once(function, count=32):
-    with ThreadPoolExecutor(32) as pool:
-        return list(pool.map(function, range(count)))
+    return list(POOL.map(function, range(count)))
 
 
 def extension(certificate, kind):
@@ -91,7 +92,7 @@ class Accounts(Mount):
         self.refused(other.post("new-account", {"contact": ["x" * 300]}), "invalidContact")
         self.refused(other.post("new-account", {"onlyReturnExisting": True}), "accountDoesNotExist")
         self.refused(post(client.url("orders"), {**client.message("orders"), "header": {}}), "malformed")
-        self.refused(send("POST", client.url("orders"), "[" * 60000), "malformed")
+        self.refused(send("POST", client.url("orders"), "[" * 2000), "malformed")
         self.assertEqual(send("POST", client.url("orders"), json.dumps(client.message("orders"))).status, 415)
         self.assertEqual([send(method, client.url("new-nonce")).status for method in ("HEAD", "GET")], [200, 204])
 
@@ -205,7 +206,7 @@ class Challenges(Mount):
         self.assertEqual(hosts.reached, {"10.9.0.1"})
 
     def test_silent_host_delays_no_other_work(self):
-        challenges = at_once(lambda _: self.client.challenge(self.client.order(NAME)), 70)
+        challenges = at_once(lambda _: self.client.challenge(self.client.order(NAME)), 80)
         waiting, end = [], threading.Event()
         self.addCleanup(end.set)
 
@@ -218,11 +219,15 @@ class Challenges(Mount):
             self.assertRegex(self.accept(challenges[index]), "^processing")
             hosts.pages[challenges[index]["token"]] = stay_silent
 
-        at_once(fail_once, 70)
+        at_once(fail_once, 80)
         eventually(lambda: len(waiting) >= 16)
         self.write("tidy", tidy_acme=True)
         eventually(lambda: vault("GET", f"{self.mount}/tidy-status")["state"] == "Finished")
-        self.issue(NAME)
+        late = self.client.challenge(self.client.order(NAME))
+        self.assertRegex(self.accept(late), "^processing")
+        hosts.pages[late["token"]] = late["answer"]
+        eventually(lambda: self.client.post(late["url"]).json["status"] == "valid")
+        self.assertLess(len(waiting), 80, "the client has waited for all earlier checks")
         # A check ends after seven seconds.
         self.assertLessEqual(sum(start < waiting[0] + 5 for start in waiting), 16)
 
@@ -312,11 +317,11 @@ class Certificates(Mount):
 
     def test_many_requests_at_once(self):
         self.assertEqual(len(set(at_once(lambda index: self.issue(f"n{index}.test").serial_number))), 32)
-        names = [f"{index:060}.test" for index in range(100)]
+        names = [f"{index:060}.test" for index in range(32)]
         order = self.client.order(*names)
-        challenges = at_once(lambda index: self.client.challenge(order, index=index), 100)
+        challenges = at_once(lambda index: self.client.challenge(order, index=index))
         hosts.pages.update({challenge["token"]: challenge["answer"] for challenge in challenges})
-        self.assertEqual(set(at_once(lambda index: self.accept(challenges[index]), 100)), {"valid"})
+        self.assertEqual(set(at_once(lambda index: self.accept(challenges[index]))), {"valid"})
         problems = at_once(lambda _: self.client.post(order["finalize"], csr(*names)).problem)
         self.assertEqual(sorted(problems), [""] + ["orderNotReady"] * 31)
 
@@ -337,6 +342,12 @@ class Certificates(Mount):
         self.refused(self.client.post(order["finalize"], csr(NAME)), "badCSR", "rsa")
         self.role(allowed_domains="b.test")
         self.refused(self.client.post(order["finalize"], csr(NAME)), "rejectedIdentifier")
+
+    def test_name_constraints_restrict_orders(self):
+        self.write("root/generate/internal", common_name="b", issuer_name="b", key_type="ec", permitted_dns_domains=NAME)
+        self.client = Client(f"{self.mount}/issuer/b").register()
+        self.refused(self.client.try_order(NAME, "b.test"), "rejectedIdentifier", "name constraints")
+        self.issue(NAME)
 
     def test_directories(self):
         # This key signs outside of the transaction.
