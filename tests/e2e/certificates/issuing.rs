@@ -106,7 +106,7 @@ async fn certificates_of_each_key_type_pass_openssl_and_pkilint() {
             "common_name": format!("Root {kind} {bits} {pss}"), "key_type": kind, "key_bits": bits, "use_pss": pss,
             "country": "DE", "organization": "Bücher", "permitted_dns_domains": "example.com",
             "excluded_ip_ranges": "fd00::/8", "allow_any_name": true, "require_cn": false, "allowed_uri_sans": "*",
-            "policy_identifiers": r#"[{"oid":"2.999.1","cps":"http://example.com/cps","notice":"Test"}]"#,
+            "policy_identifiers": r#"[{"oid":"1.2.3.4","cps":"http://example.com/cps","notice":"Test"}]"#,
         });
         let root = data(node, "pki/root/generate/exported", fields.clone()).await;
         fields["issuer_ref"] = root["issuer_id"].clone();

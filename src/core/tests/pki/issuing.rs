@@ -195,17 +195,15 @@ async fn lifetime_stays_within_the_role_and_the_issuer() {
         behave(behavior).await;
         assert_eq!(hours(&data(&admin, "sign/a", long.clone()).await), expected);
     }
+    let late = json!({ "not_after": "2999-01-01T00:00:00Z" });
+    assert_refused(&admin, "sign/a", request(late.clone()), "max_ttl of 768h").await;
+    write_role(&admin, &late).await;
+    assert!(hours(&data(&admin, "sign/a", request(json!({}))).await) > 768);
     write_role(&admin, &json!({ "max_ttl": "2h" })).await;
     for path in ["issue/a", "sign/a", "sign-verbatim/a"] {
         assert_eq!(hours(&data(&admin, path, request(json!({}))).await), 1);
         assert_eq!(hours(&data(&admin, path, long.clone()).await), 2);
-        assert_refused(
-            &admin,
-            path,
-            request(json!({ "not_after": "2999-01-01T00:00:00Z" })),
-            "max_ttl of 2h",
-        )
-        .await;
+        assert_refused(&admin, path, request(late.clone()), "max_ttl of 2h").await;
         assert_refused(
             &admin,
             path,

@@ -222,6 +222,7 @@ impl Leaf {
         let mut template = content(&self.role, &self.authority, add_names)?;
         let mut lifetime =
             self.lifetime.resolve(&self.role, request.limits, view.now_ms(), &mut self.warnings)?;
+        lifetime.limit_to_mount(&self.role, request.limits);
         lifetime.fit(&self.authority.issuer.certificate, self.authority.issuer.leaf_not_after)?;
         lifetime.apply(&mut template)?;
         Ok(template)

@@ -68,6 +68,13 @@ impl LifetimeFields {
 }
 
 impl Lifetime {
+    /// Makes the maximum of the mount the limit for a client's `not_after`, if the role has none.
+    pub fn limit_to_mount(&mut self, role: &Role, limits: LeaseLimits) {
+        if role.not_after.is_empty() {
+            self.max_ttl_s = first_set(&[role.max_ttl.0, limits.max_s]);
+        }
+    }
+
     /// Ends the validity after `ttl_s` at the latest. 0 is no limit.
     pub fn shorten(&mut self, ttl_s: u64) {
         self.not_after_s = self.not_after_s.min(self.now_s + first_set(&[ttl_s, u64::MAX]));
@@ -95,7 +102,7 @@ impl Lifetime {
         ensure!(not_after_s > not_before_s, "notAfter before notBefore");
         ensure!(
             max_ttl_s == 0 || not_after_s <= now_s + max_ttl_s,
-            "not_after {} is beyond the role's max_ttl of {}; request an earlier time",
+            "not_after {} is beyond the max_ttl of {} of the role or the mount; request an earlier time",
             text(not_after_s),
             go_duration(max_ttl_s)
         );

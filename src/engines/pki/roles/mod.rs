@@ -182,7 +182,7 @@ fn write(request: &EngineRequest<'_>, mut fields: RoleFields, view: &mut MountVi
                       possible; this option can cause Vault-wide issues with large numbers of issued certificates",
         }));
     }
-    if fields.allow_token_displayname == Some(true) {
+    if fields.allow_token_displayname.unwrap_or(false) {
         warnings.push("allow_token_displayname has no effect; use allowed_domains_template".to_owned());
     }
     role.save(request.param("name"), view)?;

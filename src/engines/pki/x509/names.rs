@@ -58,7 +58,7 @@ impl Name {
 }
 
 fn text(part: &AttributeTypeAndValue<'_>) -> String {
-    let is_wide = part.attr_value().tag() == asn1_rs::Tag::BmpString;
+    let is_wide = matches!(part.attr_value().tag(), asn1_rs::Tag::BmpString);
     match is_wide.then(|| BmpString::from_ucs2(part.as_slice())) {
         Some(Ok(wide)) => wide.to_string(),
         _ => String::from_utf8_lossy(part.as_slice()).into_owned(),
