@@ -219,6 +219,7 @@ fn requested_principals(
     requested: Option<String>,
     templates: &Templates,
 ) -> Result<Vec<String>, ApiError> {
+    let requested = requested.filter(|list| items(list).next().is_some());
     let is_template = requested.is_none() && role.default_user_template;
     let mut principals = BTreeSet::new();
     for name in items(requested.as_deref().unwrap_or(if is_host { "" } else { &role.default_user })) {

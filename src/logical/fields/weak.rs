@@ -262,8 +262,15 @@ impl<'de> de::Deserializer<'de> for Field<'_> {
     }
 
     fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        let object = self.object()?;
-        let entries = object.iter().map(|(key, value)| (key.as_str(), Field::new(self.name, value)));
+        // As in Vault, a list of maps is merged. Many SSH roles have their extensions in that form.
+        let objects = match &*self.value {
+            Value::Array(items) if !items.is_empty() && items.iter().all(Value::is_object) => {
+                items.iter().filter_map(Value::as_object).map(Cow::Borrowed).collect()
+            }
+            _ => vec![self.object()?],
+        };
+        let entries = objects.iter().flat_map(|object| object.iter());
+        let entries = entries.map(|(key, value)| (key.as_str(), Field::new(self.name, value)));
         visitor.visit_map(MapDeserializer::new(entries)).map_err(|error| error.in_collection("map"))
     }
 
