@@ -155,6 +155,8 @@ pub struct EngineRequest<'a> {
     pub lockout: LockoutConfig,
     /// The `api_addr` of this node.
     pub api_addr: &'a str,
+    /// The check behind [`MountView::is_lease_valid`].
+    pub lease_check: Option<super::leases::LeaseCheck<'a>>,
     /// Path of the route that handles the request.
     pub(super) route: &'static str,
 }
@@ -179,6 +181,7 @@ impl<'a> EngineRequest<'a> {
             acl: None,
             lockout: LockoutConfig::default(),
             api_addr: "",
+            lease_check: None,
             route: "",
         }
     }

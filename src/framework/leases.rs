@@ -9,6 +9,7 @@ use super::{EngineRequest, MountView};
 use crate::{
     lease::secret::{LeaseTerms, SecretLease, Stage},
     logical::{ApiError, HandlerResult, Logical, ResponseBody, record::Record},
+    state::Transaction,
     token::token_hash,
 };
 
@@ -16,6 +17,9 @@ use crate::{
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time from the intent until a cancelled call has no more effect, in milliseconds.
 const SETTLE_MS: u64 = 90_000;
+
+/// A function that says whether a lease and its token are valid.
+pub type LeaseCheck<'a> = &'a (dyn Fn(&SecretLease, &mut Transaction) -> Result<bool, ApiError> + Sync);
 
 /// Why another system has not created a secret. The client gets the error inside.
 #[derive(Debug, Clone)]
@@ -76,6 +80,12 @@ impl MountView<'_> {
     /// Reads the record that the engine has stored with a lease.
     pub fn leased<T: Record>(&mut self, lease: &SecretLease) -> Result<T, ApiError> {
         lease.secret(self.txn)
+    }
+
+    /// Whether a lease is valid now. Its secret is revoked only a moment after its end.
+    pub fn is_lease_valid(&mut self, request: &EngineRequest<'_>, lease_id: &str) -> Result<bool, ApiError> {
+        let found = SecretLease::find(lease_id, self.txn)?.zip(request.lease_check);
+        found.map_or(Ok(false), |(lease, check)| check(&lease, self.txn))
     }
 
     fn new_lease(

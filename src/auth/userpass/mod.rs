@@ -247,7 +247,7 @@ fn hash_password(
         }
         (None, hash) => hash,
     };
-    Ok(Preparation::new(async { Ok(hash) }))
+    Ok(Preparation::new(async { Ok(hash) }).only_on_cpu(true))
 }
 
 fn read_user(request: &EngineRequest<'_>, _: NoFields, view: &mut MountView) -> HandlerResult {

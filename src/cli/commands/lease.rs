@@ -86,6 +86,8 @@ fn revoke(invocation: &mut Invocation<'_, '_>, flags: &RevokeFlags) -> Outcome {
         (_, true) => (format!("sys/leases/revoke-prefix/{id}"), "Error revoking leases with prefix"),
         _ => (format!("sys/leases/revoke/{id}"), "Error revoking lease"),
     };
+    // As in Vault, messages have the argument as it was typed.
+    let id = invocation.args[0].clone();
     if force {
         invocation.ui.warn(&format!(
             "Warning! Force-removing leases can leave their credentials valid in the target system. Prefix: {id}"

@@ -9,7 +9,7 @@ use crate::{
         Core, registry,
         sys::{access::wrapping, catalog},
     },
-    framework::{EngineRequest, EngineRoute, MountView, route::RawHttp},
+    framework::{EngineRequest, EngineRoute, MountView, SecretLease, route::RawHttp},
     logical::{ApiError, HandlerResult, Operation, Request, RequestPath, fields::AnyFields},
     state::{MountTable, Transaction},
     token::{self, Unsealed},
@@ -35,8 +35,10 @@ pub(in crate::core) fn run_engine(call: &Call<'_>, _: AnyFields, txn: &mut Trans
     {
         return core.read_response(request, token, unsealed, txn);
     }
+    let lease_check = |lease: &SecretLease, txn: &mut Transaction| core.is_valid_lease(lease, unsealed, txn);
     let mut engine_request = EngineRequest::new(request, rest, mount, core.lease_limits(), unsealed);
     engine_request.caller = caller;
+    engine_request.lease_check = Some(&lease_check);
     engine_request.acl = call.caller.acl();
     engine_request.api_addr = &core.settings.api_addr;
     engine_request.lockout = core.settings.user_lockouts.of(&mount.engine);

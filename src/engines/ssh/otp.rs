@@ -27,7 +27,7 @@ struct Password {
     username: String,
     ip: String,
     role: String,
-    expires_ms: u64,
+    lease_id: String,
 }
 record!(Password);
 
@@ -86,18 +86,21 @@ pub fn create(
     }
     let (otp, ttl_s) = (uuid::random(), role.ttl_s(request, None)?.min(request.limits.max_s));
     let hash = record_name(request, &otp)?;
-    let expires_ms = view.now_ms().saturating_add(ttl_s.saturating_mul(1_000));
-    let password = Password { username, ip: ip.to_string(), role: name.to_owned(), expires_ms };
-    view.put(&[FOLDER, &hash], &password)?;
     view.after_commit(|| metrics::counter!("keystead_ssh_otps_total", "event" => "issued").increment(1));
     let data = object([
-        ("ip", password.ip.into()),
+        ("ip", ip.to_string().into()),
         ("key", otp.into()),
         ("key_type", "otp".into()),
         ("port", role.port.into()),
-        ("username", password.username.into()),
+        ("username", username.clone().into()),
     ]);
-    view.lease(request, &LeaseTerms { ttl_s, ..LeaseTerms::default() }, &Leased(hash), data)
+    let response =
+        view.lease(request, &LeaseTerms { ttl_s, ..LeaseTerms::default() }, &Leased(hash.clone()), data)?;
+    if let ResponseBody::Logical(leased) = &response {
+        let (role, lease_id) = (name.to_owned(), leased.lease_id.clone());
+        view.put(&[FOLDER, &hash], &Password { username, ip: ip.to_string(), role, lease_id })?;
+    }
+    Ok(response)
 }
 
 pub fn verify(request: &EngineRequest<'_>, fields: VerifyFields, view: &mut MountView) -> HandlerResult {
@@ -107,9 +110,10 @@ pub fn verify(request: &EngineRequest<'_>, fields: VerifyFields, view: &mut Moun
         return Ok(ResponseBody::data(object([("message", "verify-echo-response".into())])));
     }
     let path = [FOLDER, &record_name(request, otp.expose())?];
-    // A lease can be revoked late, so the time is checked here, too.
-    let found = view.get::<Password>(&path)?.filter(|password| password.expires_ms > view.now_ms());
-    let Password { username, ip, role, .. } = found.ok_or_else(not_found)?;
+    let Password { username, ip, role, lease_id } = view.get(&path)?.ok_or_else(not_found)?;
+    if !view.is_lease_valid(request, &lease_id)? {
+        return Err(not_found());
+    }
     view.delete(&path)?;
     view.mark_delete();
     view.after_commit(|| metrics::counter!("keystead_ssh_otps_total", "event" => "used").increment(1));

@@ -59,7 +59,9 @@ async fn next_leader_revokes_many_leases_without_a_failed_request() {
     let node = cluster.at(cluster.others(leader)[0]);
     set_up(node).await;
     let (token, created) = passwords(node, "service", test_size(300, 300, 10_000)).await;
+    assert!(verify(node, &created[2]).await);
     write(node, "auth/token/revoke", json!({ "token": token })).await;
+    assert!(!verify(node, &created[1]).await, "it ends with its token, before its task runs");
     cluster.at(leader).kill();
     let leader = cluster.leader_among(&cluster.others(leader), TIMEOUT).await.unwrap();
     let deadline = Instant::now() + TIMEOUT * test_size(1, 1, 10);

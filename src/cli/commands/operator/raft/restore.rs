@@ -29,7 +29,7 @@ flags! {
     /// Flags of `operator raft snapshot restore`.
     pub struct RestoreFlags {
         force: bool => "Also accept a snapshot of another vault.",
-        revoke_tokens: bool => "Revoke all tokens, including those in the snapshot.",
+        revoke_tokens: bool => "Revoke all tokens, including those in the snapshot, and their leased secrets.",
         shares: bool =>
             "Decrypt the snapshot with the unseal keys of its time. Enter them at the prompt, after FILE, \
              or with - on stdin.",
