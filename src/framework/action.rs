@@ -197,6 +197,7 @@ impl EngineRoute {
 pub fn dispatch(routes: &[EngineRoute], request: &EngineRequest<'_>, view: &mut MountView) -> HandlerResult {
     let route = route::find(routes, request.path, request.operation())?;
     let request = EngineRequest { route: route.path, ..*request };
+    view.txn.is_public = route.access == route::Access::Public;
     if route.action.returns_private_key {
         view.txn.omit_response(request.operation());
     }

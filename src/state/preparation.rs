@@ -33,8 +33,11 @@ const TIMEOUT: Duration = Duration::from_secs(45);
 const MAX_PER_MOUNT: usize = 1_024;
 const MAX_PER_ADDRESS: usize = 512;
 
-/// Counts the unfinished preparations of each mount.
-static UNFINISHED: Mutex<BTreeMap<[u8; 16], Arc<FairSemaphore>>> = Mutex::new(BTreeMap::new());
+/// Counts the unfinished preparations of each pool.
+static UNFINISHED: Mutex<BTreeMap<Pool, Arc<FairSemaphore>>> = Mutex::new(BTreeMap::new());
+
+/// A mount, and whether the work is for its public routes. A flood of those leaves room for the others.
+type Pool = ([u8; 16], bool);
 
 tokio::task_local! {
     static CLIENT: String;
@@ -54,6 +57,7 @@ pub struct Preparation {
     /// The records that the work is based on.
     pub(super) reads: Vec<(RecordKey, Option<Version>)>,
     pub(super) mount: MountId,
+    pub(super) is_public: bool,
     is_exclusive: bool,
     is_on_cpu: bool,
 }
@@ -78,6 +82,7 @@ impl Preparation {
             work: Box::pin(work),
             reads: Vec::new(),
             mount: MountId::VAULT,
+            is_public: false,
             is_exclusive: false,
             is_on_cpu: false,
         }
@@ -126,18 +131,17 @@ impl Preparation {
     /// # Errors
     /// The error of the work. [`ApiError::Busy`] if it takes too long, or too much work is unfinished.
     pub async fn run(self, client: &str) -> Result<Prepared, ApiError> {
-        let _unfinished = admit(self.mount, client)?;
+        let _unfinished = admit((self.mount.0, self.is_public), client)?;
         let late = |_| ApiError::Busy("the request needed too long to prepare; try again".to_owned());
         let value = timeout(TIMEOUT, CLIENT.scope(client.to_owned(), self.work)).await.map_err(late)??;
         Ok(Prepared { value, reads: self.reads, mount: self.mount })
     }
 }
 
-fn admit(mount: MountId, client: &str) -> Result<FairPermit, ApiError> {
+fn admit(pool: Pool, client: &str) -> Result<FairPermit, ApiError> {
     let mut unfinished = UNFINISHED.lock();
     unfinished.retain(|_, count| count.in_use() > 0);
-    let count =
-        unfinished.entry(mount.0).or_insert_with(|| FairSemaphore::new(MAX_PER_MOUNT, MAX_PER_ADDRESS));
+    let count = unfinished.entry(pool).or_insert_with(|| FairSemaphore::new(MAX_PER_MOUNT, MAX_PER_ADDRESS));
     count.try_acquire(client_address::ip(client).map(client_network), 1).map_err(|_| {
         metrics::counter!("keystead_core_preparations_refused_total").increment(1);
         ApiError::Busy(
@@ -194,6 +198,24 @@ mod tests {
         let mut third = begin();
         third.set_prepared(Some(prepared)).unwrap();
         assert!(!third.is_prepared(mount));
+    }
+
+    #[tokio::test]
+    async fn flood_of_public_routes_leaves_room_for_other_work() {
+        let (node, mount) = (leader(), MountId([8; 16]));
+        let client = |number: usize| format!("10.0.{}.{}:1", number / 256, number % 256);
+        let _flood: Vec<_> =
+            (0..MAX_PER_MOUNT).map(|number| admit((mount.0, true), &client(number))).collect();
+        for is_public in [true, false] {
+            let mut txn = Transaction::begin(&node.node.unsealed().unwrap().barrier, &*node.replica);
+            txn.is_public = is_public;
+            assert!(matches!(
+                txn.prepare(mount, |_| Ok(Preparation::new(async { Ok(()) }))),
+                ApiError::Busy(_)
+            ));
+            let result = txn.take_preparation().unwrap().run(&client(0)).await;
+            assert_eq!(matches!(result, Err(ApiError::Busy(_))), is_public);
+        }
     }
 
     #[tokio::test(start_paused = true)]

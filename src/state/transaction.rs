@@ -138,6 +138,8 @@ pub struct Transaction {
     omits_response_of: Option<Operation>,
     /// Whether it is a read on any node, whose writes would be discarded.
     pub is_local_read: bool,
+    /// Whether it runs a public route of an engine.
+    pub is_public: bool,
     /// Whether a record was encrypted with a newer key than `barrier` has.
     needs_newer_keys: bool,
     /// What [`hold`](Self::hold) keeps alive until the outcome of the log entry is known.
@@ -189,6 +191,7 @@ impl Transaction {
             is_deletion: false,
             omits_response_of: None,
             is_local_read: false,
+            is_public: false,
             needs_newer_keys: false,
             guards: Vec::new(),
             reports: Vec::new(),
@@ -277,7 +280,9 @@ impl Transaction {
 
     /// Removes and returns the slow work that must be done before the request runs again.
     pub fn take_preparation(&mut self) -> Option<Preparation> {
-        self.preparation.take()
+        let mut preparation = self.preparation.take()?;
+        preparation.is_public = self.is_public;
+        Some(preparation)
     }
 
     /// Asks the caller to commit the writes and run the request again. Returns the error with which
