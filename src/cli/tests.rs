@@ -475,9 +475,15 @@ fn status_of_a_sealed_node_is_exit_code_2() {
 
     let unseal = run_line(&server, "operator unseal abc");
     assert_eq!((unseal.code, unseal.out), (0, status.out));
-    assert_eq!(server.requests()[0], r#"PUT /v1/sys/unseal {"key":"abc","migrate":false,"reset":false}"#);
+    assert_eq!(
+        server.requests()[0],
+        r#"PUT /v1/sys/unseal {"cluster":false,"key":"abc","migrate":false,"nonce":"","reset":false}"#
+    );
     assert_eq!(run_line(&server, "operator unseal -reset").code, 0);
-    assert_eq!(server.requests()[0], r#"PUT /v1/sys/unseal {"reset":true}"#);
+    assert_eq!(
+        server.requests()[0],
+        r#"PUT /v1/sys/unseal {"cluster":false,"key":"","migrate":false,"nonce":"","reset":true}"#
+    );
 
     let unasked = run_line(&server, "operator unseal");
     assert_eq!((unasked.code, unasked.out.as_str()), (1, "Unseal Key (will be hidden): \n"));
@@ -498,8 +504,9 @@ fn init_sends_key_shares_and_prints_keys() {
     assert_eq!((&json["unseal_keys_b64"][0], &json["unseal_threshold"]), (&"AA==".into(), &1.into()));
     let body = server.requests()[1].strip_prefix("PUT /v1/sys/init ").unwrap().to_owned();
     let body: serde_json::Value = serde_json::from_str(&body).unwrap();
-    let expected = serde_json::json!({"secret_shares": 1, "secret_threshold": 1, "stored_shares": 0, "pgp_keys": null,
-        "recovery_shares": 0, "recovery_threshold": 0, "recovery_pgp_keys": null, "root_token_pgp_key": ""});
+    let expected = serde_json::json!({"secret_shares": 1, "secret_threshold": 1, "pgp_keys": [],
+        "break_glass_shares": 0, "break_glass_threshold": 0, "break_glass_pgp_keys": [],
+        "recovery_shares": 0, "recovery_threshold": 0, "recovery_pgp_keys": [], "root_token_pgp_key": ""});
     assert_eq!(body, expected);
 
     let status = run_line(&server, "operator init -status");

@@ -1,5 +1,7 @@
 //! Rules of entities, groups and identity tokens. `tests/e2e/logins` has the tests that need servers.
 
+use std::time::Duration;
+
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use serde_json::{Value, json};
 
@@ -214,13 +216,18 @@ async fn keys_rotate_on_schedule() {
     post(&root, "identity/oidc/role/shop", json!({ "key": "default", "ttl": 600, "client_id": "shop" }))
         .await;
     let first = issue(&token).await;
-    for (seconds, keys) in [(30, 2), (45, 3)] {
-        pass(&node, seconds).await;
-        assert_eq!(
-            read(&root, "identity/oidc/.well-known/keys").await["keys"].as_array().unwrap().len(),
-            keys
-        );
-    }
+    let keys = async || read(&root, "identity/oidc/.well-known/keys").await["keys"].as_array().unwrap().len();
+    pass(&node, 30).await;
+    assert_eq!(keys().await, 2);
+    pass(&node, 45).await;
+    // The new key is generated in the background.
+    let rotated = async {
+        while keys().await != 3 {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+            pass(&node, 0).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(60), rotated).await.expect("the key is rotated");
     assert_ne!(part(&issue(&token).await, 0), part(&first, 0));
     assert_eq!(state(&root, &first).await, "active");
 }
