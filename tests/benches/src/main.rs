@@ -22,6 +22,7 @@ mod jwt;
 mod kes;
 mod lifecycle;
 mod load;
+mod pki;
 mod production;
 mod rates;
 mod report;
@@ -64,6 +65,7 @@ fn main() -> Result<()> {
             if args.wants("vault/kv") {
                 Box::pin(vault::all(&args, vault, &mut report)).await?;
             }
+            Box::pin(pki::compare(&args, vault, &mut report)).await?;
             Box::pin(production::all(&args, vault, &mut report)).await?;
             return Box::pin(transit::all(&args, &mut report)).await;
         }
