@@ -89,6 +89,10 @@ fn describe_operation<A>(entry: &mut Value, path: &str, operation: Operation, ro
     if operation.writes() {
         description["responses"]["204"] = json!({ "description": "OK, without a body" });
     }
+    if route.fields.schemas().any(|(name, _)| name == "sync") {
+        description["responses"]["202"] =
+            json!({ "description": "The revocation is queued. There is no body." });
+    }
     let query =
         route.fields.schemas().map(|(name, schema)| json!({ "in": "query", "name": name, "schema": schema }));
     let query: Vec<Value> = query.collect();
