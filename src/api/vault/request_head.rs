@@ -66,6 +66,10 @@ pub(super) fn parse_head(
     if rules.require_request_header && text(headers, "x-vault-request") != Some("true") {
         return Err(ApiError::PreconditionFailed("missing \"X-Vault-Request\" header".to_owned()));
     }
+    // A sealed node knows no routes of engines, and would refuse this body as invalid JSON.
+    if text(headers, "content-type") == Some("application/ocsp-request") {
+        core.barrier()?;
+    }
     request.token = token(headers);
     let codes = headers.get_all("x-vault-mfa").iter().map(|value| String::from_utf8_lossy(value.as_bytes()));
     request.mfa = codes.map(|text| SecretString::new(text.into_owned())).collect();

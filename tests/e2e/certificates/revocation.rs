@@ -266,6 +266,16 @@ async fn raw_requests_are_audited() {
 }
 
 #[tokio::test]
+async fn sealed_node_tells_an_ocsp_client_that_it_is_unavailable() {
+    let cluster = Box::pin(one_node().ready()).await.unwrap();
+    let node = cluster.at(0);
+    post(node, "sys/seal", json!({})).await.ok().unwrap();
+    let headers = [("content-type", "application/ocsp-request")];
+    let response = node.client().send("POST", "/v1/pki/ocsp", vec![0x30, 0].into(), &headers).await.unwrap();
+    assert_eq!(response.status, 503, "{}", response.text());
+}
+
+#[tokio::test]
 async fn refuses_bad_requests_and_revokes_with_leases() {
     let cluster = Box::pin(one_node().ready()).await.unwrap();
     let node = cluster.at(0);
