@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use crate::cli::{Context as _, Error, Invocation, Outcome, Session, response::data_of};
 
-/// A session whose errors name the path of the request.
+/// A session that adds the request path to each error.
 pub struct Api(pub Session);
 
 /// Returns a text of a response. Empty for other values.

@@ -41,7 +41,7 @@ pub struct Server {
     pub mode: Mode,
     /// The users, with their expiry.
     pub users: BTreeMap<String, u64>,
-    /// All users whose creation was requested.
+    /// All users that the engine has tried to create.
     pub requested: Vec<String>,
     pub password: String,
 }

@@ -32,7 +32,7 @@ pub struct KeyFields {
     key_type: Option<String>,
     /// Size of the new key. rsa: 2048 (the default), 3072 or 4096. ec: 256 (the default), 384 or 521.
     key_bits: Option<u32>,
-    /// Name of the key_hsm block whose HSM generates and keeps the new key.
+    /// Name of a key_hsm block. That HSM generates and keeps the new key.
     hsm: String,
     /// For the type existing: name or id of the key. The default is the default key.
     key_ref: String,

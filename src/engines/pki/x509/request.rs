@@ -18,7 +18,7 @@ use super::{
 };
 use crate::{framework::Signer, logical::ApiError};
 
-/// A request whose signature is valid. So its sender has the private key.
+/// A certificate signing request (RFC 2986) with a verified signature.
 #[derive(Clone)]
 pub struct Csr {
     /// The requested subject.
