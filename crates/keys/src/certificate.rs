@@ -85,7 +85,7 @@ pub(crate) fn check_chain(version: &StoredVersion) -> Result<(), Error> {
         Error::Invalid(format!("failed to parse certificate in certificate chain: {error}"))
     }
     for (position, der) in version.certificate_chain.iter().enumerate() {
-        let certificate = decode::<Certificate>(der).map_err(malformed)?.tbs_certificate;
+        let certificate = decode_der::<Certificate>(der).map_err(malformed)?.tbs_certificate;
         let is_ca =
             certificate.get::<BasicConstraints>().map_err(malformed)?.map(|(_, constraints)| constraints.ca);
         if position > 0 {
@@ -109,16 +109,19 @@ fn parse_request(pem: &str) -> Result<CertReqInfo, Error> {
     let blocks = decode_pem(pem).unwrap_or_default();
     let (_, der) =
         blocks.first().ok_or_else(|| Error::invalid("could not decode PEM certificate request"))?;
-    decode::<CertReq>(der)
+    decode_der::<CertReq>(der)
         .map(|request| request.info)
         .map_err(|error| Error::Invalid(format!("invalid certificate request: {error}")))
 }
 
-/// Decodes a certificate or a request from a client, in time and memory proportional to its size.
+/// Decodes DER from a client, in time and memory proportional to its size.
 ///
 /// The owned types of `der` allocate the declared length of a value, up to 256 MiB, before they
 /// read it. So the lengths are checked first.
-fn decode<T: DecodeOwned>(der: &[u8]) -> Result<T, Error> {
+///
+/// # Errors
+/// [`Error::Invalid`] if `der` is malformed.
+pub fn decode_der<T: DecodeOwned>(der: &[u8]) -> Result<T, Error> {
     check_structure(der, 0)?;
     T::from_der(der).map_err(invalid_der)
 }

@@ -56,7 +56,7 @@ mod web_token;
 
 pub use self::{
     backup::{Restored, backup, encode_backup, restore},
-    certificate::{create_csr, with_certificate_chain},
+    certificate::{create_csr, decode_der, with_certificate_chain},
     ciphertext::{Ciphertext, CiphertextFormat, Versioned},
     encoding::{Secret, SecretText, decode_base64, decode_pem, encode_pem, format_id, parse_id, random_id},
     encryption::{CipherOptions, Encrypted, decrypt, encrypt},

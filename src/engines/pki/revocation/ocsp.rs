@@ -4,16 +4,17 @@ use std::time::Duration;
 
 use aws_lc_rs::digest::{self, Algorithm};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use keystead_keys::decode_der;
 use x509_cert::{
     der::{
-        self as asn1, DateTime, Decode,
-        asn1::OctetString,
+        self as asn1, DateTime, Decode, Tag, TagNumber, Tagged as _,
+        asn1::{AnyRef, OctetString, OctetStringRef},
         oid::db::{rfc5912, rfc6960},
     },
     ext::{Extension, pkix::CrlReason},
 };
 use x509_ocsp::{
-    CertId, CertStatus, OcspGeneralizedTime, OcspRequest, OcspResponse, OcspResponseStatus, ResponderId,
+    CertId, CertStatus, OcspGeneralizedTime, OcspResponse, OcspResponseStatus, Request, ResponderId,
     ResponseBytes, ResponseData, RevokedInfo, SingleResponse, Version,
 };
 
@@ -44,20 +45,28 @@ struct Query {
 }
 
 impl Query {
+    /// Reads only the fields that are needed. `OcspRequest` allocates any length that a client declares.
     fn parse(bytes: &[u8]) -> Option<Self> {
-        let request = (bytes.len() <= MAX_BYTES).then(|| OcspRequest::from_der(bytes))?.ok()?.tbs_request;
-        let nonce = request.nonce().filter(|nonce| (1..=MAX_NONCE_BYTES).contains(&nonce.0.as_bytes().len()));
-        let nonce = nonce.and_then(|nonce| OctetString::new(der::encode(&nonce)).ok());
-        let nonce = nonce.map(|extn_value| Extension {
-            extn_id: rfc6960::ID_PKIX_OCSP_NONCE,
-            critical: false,
-            extn_value,
-        });
-        let certificates: Vec<_> = request.request_list.into_iter().map(|single| single.req_cert).collect();
+        const EXTENSIONS: Tag = Tag::ContextSpecific { constructed: true, number: TagNumber::N2 };
+        let request = (bytes.len() <= MAX_BYTES).then(|| Vec::<AnyRef<'_>>::from_der(bytes))?.ok()?;
+        let fields: Vec<AnyRef<'_>> = request.first()?.decode_as().ok()?;
+        let field = |tag| fields.iter().find(|field| field.tag() == tag);
+        let extensions: Vec<Extension> =
+            field(EXTENSIONS).map_or(Ok(Vec::new()), |field| decode_der(field.value())).ok()?;
+        let nonce = extensions.into_iter().find(is_nonce).map(|nonce| Extension { critical: false, ..nonce });
+        let list: Vec<Request> = decode_der(&der::encode(field(Tag::Sequence)?)).ok()?;
+        let certificates: Vec<_> = list.into_iter().map(|single| single.req_cert).collect();
         let is_valid = (1..=MAX_CERTIFICATES).contains(&certificates.len())
             && certificates.iter().all(|id| hash_of(id).is_some());
         is_valid.then_some(Self { certificates, nonce })
     }
+}
+
+/// Whether the extension is a nonce that the response repeats.
+fn is_nonce(extension: &Extension) -> bool {
+    extension.extn_id == rfc6960::ID_PKIX_OCSP_NONCE
+        && OctetStringRef::from_der(extension.extn_value.as_bytes())
+            .is_ok_and(|nonce| (1..=MAX_NONCE_BYTES).contains(&nonce.as_bytes().len()))
 }
 
 /// Returns the hash function of a well-formed id.
@@ -186,7 +195,9 @@ mod tests {
             .unwrap();
         assert!(Query::parse(&sample).unwrap().nonce.is_some());
         const BOUNDS: Bounds = Bounds { base_bytes: 256 << 10, bytes_per_byte: 0 };
-        check!(vec![sample], BOUNDS, |input: &[u8]| {
+        // The hash of the issuer's key, and the nonce, declare a length of megabytes.
+        let huge = [44, 88].map(|at| [&sample[..at], &[0x83], &sample[at + 1..]].concat());
+        check!([&[sample][..], &huge].concat(), BOUNDS, |input: &[u8]| {
             let Some(query) = Query::parse(input) else { return };
             // This is all that a client can have signed.
             assert!(query.certificates.iter().all(|id| der::encode(id).len() < 180));
