@@ -30,8 +30,9 @@ fn from_code(code: RvError, text: String) -> Failure {
             Failure::PinRefused(format!("the token is locked ({text}); its security officer must unlock it"))
         }
         E::PinExpired => Failure::PinRefused(format!("the PIN has expired ({text}); set a new one")),
+        // SoftHSM also says this while the login of another process rewrites the token's file.
         E::UserPinNotInitialized => {
-            Failure::NeedsOperator(format!("the token has no user PIN yet ({text}); set one"))
+            Failure::Unavailable(format!("the token has no user PIN yet ({text}); set one"))
         }
         E::MechanismInvalid
         | E::MechanismParamInvalid

@@ -367,8 +367,8 @@ async fn login_is_repeated_unless_the_pin_is_wrong() {
     let Some(fixture) = Fixture::new().map(Fixture::with_fault_injection) else { return };
     let cluster = start(with_hsm(one_node(), &fixture, "10s")).await;
     let node = cluster.at(0);
-    // Other failures of a login are repeated. 5 is CKR_GENERAL_ERROR.
-    fixture.set_faults("C_Login err 5");
+    // Other failures of a login are repeated. 0x102 is CKR_USER_PIN_NOT_INITIALIZED.
+    fixture.set_faults("C_Login err 0x102");
     assert_error(&post(node, "keys/k", json!({ "hsm": "main" })).await, 503, "C_Login");
     assert_eq!(fixture.logins(), 4);
     fs::write(fixture.path("pin"), "9999").unwrap();
