@@ -142,8 +142,8 @@ async fn a_seal_that_was_missing_at_init_is_added_later() {
         })
         .await;
     }
-    fs::remove_file(keys.path("east")).unwrap();
     cluster.kill_together(&[0, 1, 2]).unwrap();
+    fs::remove_file(keys.path("east")).unwrap();
     start_all(&cluster).await;
     for node in cluster.nodes() {
         let status = wait_until_unsealed(node).await;
@@ -193,10 +193,11 @@ async fn break_glass_opens_when_every_seal_is_gone() {
     cluster.at(0).put("a", &json!({ "v": "saved" })).await.unwrap();
     let healthy = wait_until_unsealed(cluster.at(0)).await;
     assert!(!has_warning(&healthy, "configure a second seal"), "{healthy}");
+    // The nodes stop first, because their health checks would create a new key file.
+    cluster.kill_together(&[0, 1, 2]).unwrap();
     fs::remove_file(keys.path("file")).unwrap();
     // A directory at this path prevents the seal from creating a new key file.
     fs::create_dir(keys.path("file")).unwrap();
-    cluster.kill_together(&[0, 1, 2]).unwrap();
     start_all(&cluster).await;
     for node in cluster.nodes() {
         let sealed = wait_for_seal_status(node, "to report the missing key", |status| {

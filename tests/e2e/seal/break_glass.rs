@@ -149,8 +149,8 @@ async fn only_current_break_glass_keys_unseal() {
     digests::assert_equal(&cluster).await;
 
     // Destroy the key of the only seal.
-    fs::remove_file(keys.path("file")).unwrap();
     cluster.kill_together(&[0, 1, 2]).unwrap();
+    fs::remove_file(keys.path("file")).unwrap();
     start_all(&cluster).await;
     for node in cluster.nodes() {
         wait_for_seal_status(node, "to report the missing key", |status| {
