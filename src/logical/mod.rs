@@ -10,6 +10,7 @@ mod error;
 pub mod fields;
 mod glob;
 pub mod go_json;
+pub mod go_template;
 pub mod json;
 mod page;
 mod path;

@@ -45,6 +45,21 @@ pub fn fill_random(bytes: &mut [u8]) {
     getrandom::fill(bytes).expect("the operating system's random generator works");
 }
 
+/// Generates `length` random letters and digits, uniformly distributed.
+pub(crate) fn random_base62(length: usize) -> String {
+    const BASE62: &[u8; 62] = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
+    let mut text = String::with_capacity(length);
+    let mut bytes = zeroize::Zeroizing::new([0u8; 64]);
+    while text.len() < length {
+        fill_random(&mut *bytes);
+        // 248 is the largest multiple of 62 in a byte. Greater values would make the first
+        // characters more likely.
+        let letters = bytes.iter().filter(|byte| **byte < 248).map(|byte| BASE62[usize::from(byte % 62)]);
+        text.extend(letters.take(length - text.len()).map(char::from));
+    }
+    text
+}
+
 /// Returns `N` random bytes for public values such as salts, nonces and ids.
 /// Keys have their own `random` function.
 ///

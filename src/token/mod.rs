@@ -52,9 +52,10 @@ use super::{
     logical::{client_address::matches_cidrs, record::record},
     quota::lease_count::{COUNTED, QuotaId},
 };
+pub(crate) use crate::secret::random_base62;
 use crate::{
     barrier::{MountId, TokenHashing},
-    secret::{DerivedKey, Locked, SecretString, fill_random},
+    secret::{DerivedKey, Locked, SecretString},
 };
 
 /// Storage folders with the data of all tokens. A restore that revokes all tokens leaves them out.
@@ -64,8 +65,6 @@ pub const FOLDERS: [&str; 8] =
     ["token", "accessor", "lease", COUNTED, "token-child", "token-gone", "cubbyhole", "wrapped"];
 /// Maximum length of a token in bytes.
 const MAX_TOKEN_BYTES: usize = 8_192;
-/// The characters of tokens and accessors: digits and letters.
-const BASE62: &[u8; 62] = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
 
 /// HMAC of a token. Its record is stored under this hash, so that tokens are not stored.
 pub type TokenHash = [u8; 32];
@@ -295,20 +294,6 @@ pub fn random_otp() -> SecretString {
 /// Generates a service token: `hvs.` and 24 random characters.
 pub fn random_token() -> SecretString {
     SecretString::new(format!("hvs.{}", random_base62(24)))
-}
-
-/// Generates `length` random letters and digits, uniformly distributed.
-pub(crate) fn random_base62(length: usize) -> String {
-    let mut text = String::with_capacity(length);
-    let mut bytes = [0u8; 64];
-    while text.len() < length {
-        fill_random(&mut bytes);
-        // 248 is the largest multiple of 62 in a byte. Greater values would make the first
-        // characters more likely.
-        let letters = bytes.iter().filter(|byte| **byte < 248).map(|byte| BASE62[usize::from(byte % 62)]);
-        text.extend(letters.take(length - text.len()).map(char::from));
-    }
-    text
 }
 
 #[cfg(test)]

@@ -3,6 +3,8 @@
 use bytes::BytesMut;
 use ldap3::asn1::{ASNTag, write::encode_into};
 
+use crate::logical::go_template::Template;
+
 const MAX_FILTER_BYTES: usize = 8_192;
 /// Maximum nesting of a filter. The parser recurses, so a deep filter could overflow the stack.
 const MAX_FILTER_DEPTH: usize = 12;
@@ -40,18 +42,14 @@ pub fn is_plain(name: &str) -> bool {
 ///
 /// The result is in parentheses. Any other `{{...}}` is an error.
 pub fn render(template: &str, variables: &[(&str, &str)]) -> Result<String, String> {
-    let mut parts = template.trim().split("{{");
-    let mut filter = parts.next().unwrap_or_default().to_owned();
-    for part in parts {
-        let (action, text) = part.split_once("}}").ok_or("it has {{ without }}")?;
-        let name = action.trim().strip_prefix('.');
-        let Some((_, value)) = variables.iter().find(|(known, _)| Some(*known) == name) else {
-            let known: Vec<_> = variables.iter().map(|(name, _)| ["{{.", *name, "}}"].concat()).collect();
-            return Err(format!("{{{{{action}}}}} is not supported; use only {}", known.join(" and ")));
-        };
-        filter.push_str(&ldap3::ldap_escape(*value));
-        filter.push_str(text);
-    }
+    let escaped = |name: &str| {
+        let found = variables.iter().find(|(known, _)| *known == name);
+        found.map(|(_, value)| ldap3::ldap_escape(*value).into_owned())
+    };
+    let filter = Template::parse(template.trim())?.substitute(escaped).map_err(|action| {
+        let known: Vec<_> = variables.iter().map(|(name, _)| ["{{.", *name, "}}"].concat()).collect();
+        format!("{{{{{action}}}}} is not supported; use only {}", known.join(" and "))
+    })?;
     Ok(if filter.starts_with('(') { filter } else { format!("({filter})") })
 }
 
