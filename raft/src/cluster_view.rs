@@ -165,7 +165,9 @@ impl ClusterView {
     /// Returns whether a voter of Raft's membership is still a voter in the member directory.
     /// Raft's membership follows the directory a moment later.
     pub(crate) fn keeps_vote(&self, directory: &Directory, raft_id: u64) -> bool {
-        !directory.is_tombstoned(raft_id) && directory.member(raft_id).is_none_or(|member| member.voter)
+        let takes_over = directory.sites.is_switching() && directory.sites.is_standby(raft_id);
+        !directory.is_tombstoned(raft_id)
+            && directory.member(raft_id).is_none_or(|member| member.voter || takes_over)
     }
 }
 

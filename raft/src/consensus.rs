@@ -23,6 +23,14 @@ pub trait Consensus: Send + Sync + 'static {
     /// # Cancel safety
     /// Dropping the future does not cancel the proposal. Its outcome is then unknown.
     fn propose(&self, txn: Txn) -> BoxFuture<'_, Result<ProposeOutcome, ProposeError>>;
+    /// Waits up to two seconds until a node of the standby site has all that this leader has applied.
+    /// Without a standby site it succeeds at once.
+    ///
+    /// # Errors
+    /// The name of the site, if it has not confirmed that.
+    fn wait_for_standby_site(&self) -> BoxFuture<'_, Result<(), String>> {
+        Box::pin(async { Ok(()) })
+    }
     /// Returns which writes the leader must refuse because a disk is full, or `None`.
     /// The caller knows which writes delete.
     fn disk_shortage(&self) -> Option<DiskShortage>;

@@ -73,6 +73,7 @@ pub use consensus::{
 };
 pub use health::members::{Problem, failure_tolerance};
 pub use health::safe_to_stop::{RESTART_TEST_TIMEOUT, StopSafety};
+pub use health::sites::{Lag, SiteState, SitesState};
 pub use health::warnings::MemberWarnings;
 pub use keys::accepted::{CertificateRequest, KeyRotationStep};
 pub use keys::enrolment::{Enrolment, EnrolmentError, OwnCertificate};
@@ -86,6 +87,8 @@ pub use membership::directory::{
     AutopilotConfig, CaCertificate, Directory, DirectoryMember, KeyRotation, MembershipError, PinnedKey,
 };
 pub use membership::identity::{Identity, IdentityError, MAX_ENTRY_SIZE, MIN_ENTRY_SIZE, random_raft_id};
+pub use membership::site_changes::SiteChanges;
+pub use membership::sites::{SiteRoles, Sites, check_site_name};
 pub use replica::Replica;
 pub use start::{ReplicaConfig, StartError};
 pub use state::verification::{MemberDigest, Verification, Verifier};

@@ -19,7 +19,7 @@ use crate::{
         BoxFuture, Consensus, CutOff, DiskShortage, ForwardError, Leadership, MAX_LEADER_WAIT, ProposeError,
         ProposeOutcome, ReadBarrier, ReadError, wait_until_leader_replaced,
     },
-    health::{probe::Check, warnings::MemberWarnings},
+    health::{probe::Check, sites::wait_for_standby_site, warnings::MemberWarnings},
     keys::{remote_unseal::RemoteUnseal, rotation::TlsKeys},
     leadership::{
         node_status::{LocalStatus, NodeStatus},
@@ -27,7 +27,7 @@ use crate::{
         transfer::LeadershipTransfers,
     },
     log::proposer::Proposer,
-    membership::{autopilot::Autopilot, changes::Members, directory::Directory},
+    membership::{autopilot::Autopilot, changes::Members, directory::Directory, site_changes::SiteChanges},
     state::{machine::ClusterEpoch, observer::read_directory, verification::Verifier},
     transport::{
         conn::{CallError, Method},
@@ -51,6 +51,8 @@ const FIRST_ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct Replica {
     /// Lists, adds, removes, promotes and demotes members.
     pub members: Arc<Members>,
+    /// Sets the standby site, and switches to it.
+    pub sites: Arc<SiteChanges>,
     /// Transfers leadership to other nodes.
     pub transfers: Arc<LeadershipTransfers>,
     /// Health of the members and its configuration.
@@ -266,6 +268,10 @@ impl Consensus for Replica {
                 Ok(_) = leadership.wait_for(|now| now.has_lost_quorum(term)) => Err(ProposeError::Unknown),
             }
         })
+    }
+
+    fn wait_for_standby_site(&self) -> BoxFuture<'_, Result<(), String>> {
+        Box::pin(wait_for_standby_site(&self.view, self.state.applied().log_id.map_or(0, |id| id.index)))
     }
 
     fn disk_shortage(&self) -> Option<DiskShortage> {

@@ -24,6 +24,7 @@ use crate::{
     consensus::Leadership,
     health::{
         probe::{probe_forwarding, probe_reads},
+        sites::publish_site_metrics,
         warnings::MemberWarnings,
     },
     keys::{accepted::trust_directory_cas, remote_unseal::RemoteUnseal, rotation::TlsKeys},
@@ -46,6 +47,7 @@ use crate::{
         directory_writer::DirectoryWriter,
         identity::{Identity, IdentityError, random_raft_id},
         reconciler::MembershipReconciler,
+        site_changes::SiteChanges,
     },
     replica::{RaftRuntime, Replica},
     state::{
@@ -84,6 +86,8 @@ pub struct ReplicaConfig {
     pub quorum_reads: bool,
     /// Whether this node is the preferred leader.
     pub preferred_leader: bool,
+    /// The site in which this node runs.
+    pub site: Option<String>,
     /// Feature level of this release.
     pub feature_level: u32,
     /// This release.
@@ -174,6 +178,7 @@ fn local_node(config: &ReplicaConfig) -> LocalNode {
         raft_id: identity.raft_id,
         boot_id: random_raft_id(),
         node_id: identity.node_id.clone(),
+        site: config.site.clone(),
         cluster_id: identity.cluster_id,
         epoch: identity.epoch,
         cluster_addr: config.cluster_addr.clone(),
@@ -390,6 +395,8 @@ async fn start(config: ReplicaConfig, requests: runtime::Handle) -> Result<Repli
 
     let connections = Arc::new(Connections::default());
     let contact = Arc::new(LeaderContact::default());
+    let sites =
+        Arc::new(SiteChanges { view: view.clone(), directory: directory.clone(), pool: pool.clone() });
     let server = Arc::new(Server {
         view: view.clone(),
         pool: pool.clone(),
@@ -402,6 +409,7 @@ async fn start(config: ReplicaConfig, requests: runtime::Handle) -> Result<Repli
         connections: connections.clone(),
         forwarded_memory_kib: Arc::new(tokio::sync::Semaphore::new(CALL_MEMORY_KIB)),
         memory_kib: Arc::new(tokio::sync::Semaphore::new(CALL_MEMORY_KIB)),
+        sites: sites.clone(),
         snapshots: SnapshotReceiver::new(view.raft.clone(), state.clone()),
     });
     config.listener.set_nonblocking(true)?;
@@ -457,6 +465,7 @@ async fn start(config: ReplicaConfig, requests: runtime::Handle) -> Result<Repli
 
     let replica = Replica {
         members,
+        sites,
         transfers,
         autopilot,
         tls_keys,
@@ -488,7 +497,10 @@ fn spawn_tasks(
     removed: watch::Receiver<u64>,
 ) {
     let Replica { view, pool, connections, read_index, .. } = replica;
-    tokio::spawn(MembershipReconciler { view: view.clone() }.run());
+    let transfers = replica.transfers.clone();
+    tokio::spawn(MembershipReconciler { view: view.clone(), directory: directory.clone(), transfers }.run());
+    tokio::spawn(replica.sites.clone().report_own_site());
+    tokio::spawn(publish_site_metrics(view.clone(), replica.autopilot.clone()));
     tokio::spawn(replica.autopilot.clone().run());
     tokio::spawn(replica.tls_keys.clone().run());
     tokio::spawn(replica.verifier.clone().run());

@@ -36,7 +36,8 @@ pub fn apply_env(config: &mut ServerConfig, env: impl Fn(&str) -> Option<String>
             raft.path = path;
         }
         raft.node_id = overlay.value("RAFT_NODE_ID", storage::node_id)?.or(raft.node_id.take());
-        let has_peers = !raft.retry_join.is_empty() || raft.auto_join;
+        raft.site = overlay.value("RAFT_SITE", storage::site)?.or(raft.site.take());
+        let has_peers = !raft.retry_join.is_empty() || !raft.auto_join.is_empty();
         let as_non_voter =
             overlay.value("RAFT_RETRY_JOIN_AS_NON_VOTER", |text| match value::boolean(text)? {
                 true if !has_peers => Err(storage::NON_VOTER_NEEDS_RETRY_JOIN.to_owned()),

@@ -7,7 +7,10 @@ use keystead_raft::MAX_ENTRY_SIZE;
 use keystead_storage::LogEngineName;
 use zeroize::Zeroizing;
 
-use super::address;
+use super::address::{
+    self,
+    auto_join::{AutoJoin, Provider},
+};
 use super::error::{ConfigError, ConfigWarning, Location};
 use super::section::{Block, KeySupport, Keys, Section, nearest, printable};
 
@@ -54,12 +57,14 @@ pub struct RaftStorageConfig {
     pub node_id: Option<String>,
     /// Nodes through which this one joins a cluster.
     pub retry_join: Vec<RetryJoin>,
-    /// Whether a `retry_join` block has only `auto_join`, which finds no nodes.
-    pub auto_join: bool,
+    /// The `retry_join` blocks that ask a cloud for such nodes.
+    pub auto_join: Vec<AutoJoin>,
     /// Whether to join as a permanent non-voter.
     pub retry_join_as_non_voter: bool,
     /// Whether this node becomes leader as soon as it is ready and stable.
     pub preferred_leader: bool,
+    /// The data centre or zone in which this node runs.
+    pub site: Option<String>,
     /// Directory in which automated snapshots can be stored. `None` permits no local snapshots.
     pub snapshot_directory: Option<PathBuf>,
     /// Engine of the Raft log. `None` keeps the one of the data directory.
@@ -71,6 +76,11 @@ pub struct RaftStorageConfig {
 }
 
 impl RaftStorageConfig {
+    /// Returns all `retry_join` blocks, for their TLS settings. Those with `auto_join` have no address.
+    pub fn all_join_blocks(&self) -> impl Iterator<Item = &RetryJoin> {
+        self.retry_join.iter().chain(self.auto_join.iter().map(|search| &search.block))
+    }
+
     /// Creates settings with defaults for everything except the data directory.
     #[must_use]
     pub fn new(path: PathBuf) -> Self {
@@ -78,9 +88,10 @@ impl RaftStorageConfig {
             path,
             node_id: None,
             retry_join: Vec::new(),
-            auto_join: false,
+            auto_join: Vec::new(),
             retry_join_as_non_voter: false,
             preferred_leader: false,
+            site: None,
             snapshot_directory: None,
             log_engine: None,
             performance_multiplier: None,
@@ -135,6 +146,7 @@ pub(super) const RAFT_KEYS: Keys = &[
     ("retry_join", Supported),
     ("retry_join_as_non_voter", Supported),
     ("preferred_leader", Supported),
+    ("site", Supported),
     ("snapshot_directory", Supported),
     ("log_engine", Supported),
     ("performance_multiplier", Supported),
@@ -175,9 +187,9 @@ pub(super) const RETRY_JOIN_KEYS: Keys = &[
     ("leader_client_key_file", Supported),
     ("leader_client_key", Supported),
     ("leader_tls_servername", Supported),
-    ("auto_join", NotYet),
-    ("auto_join_scheme", NotYet),
-    ("auto_join_port", NotYet),
+    ("auto_join", Supported),
+    ("auto_join_scheme", Supported),
+    ("auto_join_port", Supported),
 ];
 
 /// Storage backends of Vault that need another server or a cloud service.
@@ -268,15 +280,16 @@ fn raft(
     path: PathBuf,
     warnings: &mut Vec<ConfigWarning>,
 ) -> Result<RaftStorageConfig, ConfigError> {
-    let retry_join = retry_joins(section, warnings)?;
+    let (retry_join, auto_join) = retry_joins(section, warnings)?;
     let multiplier = section.at_most("performance_multiplier", MAX_MULTIPLIER, warnings)?;
     let config = RaftStorageConfig {
         path,
         node_id: section.parsed_text("node_id", node_id)?,
-        auto_join: retry_join.len() < section.blocks("retry_join")?.len(),
+        auto_join,
         retry_join,
         retry_join_as_non_voter: section.boolean("retry_join_as_non_voter")?.unwrap_or(false),
         preferred_leader: section.boolean("preferred_leader")?.unwrap_or(false),
+        site: section.parsed_text("site", site)?,
         snapshot_directory: section.parsed_text("snapshot_directory", absolute_path)?,
         log_engine: section.parsed("log_engine", str::parse)?,
         performance_multiplier: multiplier
@@ -295,7 +308,7 @@ fn raft(
         section.string(key)?;
     }
     let at = section.location("retry_join_as_non_voter").filter(|_| config.retry_join_as_non_voter);
-    if let Some(at) = at.filter(|_| config.retry_join.is_empty() && !config.auto_join) {
+    if let Some(at) = at.filter(|_| config.retry_join.is_empty() && config.auto_join.is_empty()) {
         return Err(at.error(NON_VOTER_NEEDS_RETRY_JOIN));
     }
     Ok(config)
@@ -304,6 +317,11 @@ fn raft(
 /// Error message for `retry_join_as_non_voter` without a `retry_join` block.
 pub(super) const NON_VOTER_NEEDS_RETRY_JOIN: &str =
     "retry_join_as_non_voter needs at least one retry_join block";
+
+/// Parses the name of a site.
+pub(super) fn site(text: &str) -> Result<String, String> {
+    keystead_raft::check_site_name(text).map(|()| text.to_owned())
+}
 
 /// Parses an absolute path, which does not depend on the working directory.
 pub(super) fn absolute_path(text: &str) -> Result<PathBuf, String> {
@@ -320,34 +338,41 @@ pub(super) fn node_id(text: &str) -> Result<String, String> {
     Ok(text.to_owned())
 }
 
+/// Parses the `retry_join` blocks: those with an address, and those with `auto_join`.
 fn retry_joins(
     section: &Section<'_>,
     warnings: &mut Vec<ConfigWarning>,
-) -> Result<Vec<RetryJoin>, ConfigError> {
-    let mut joins = Vec::new();
+) -> Result<(Vec<RetryJoin>, Vec<AutoJoin>), ConfigError> {
+    let (mut named, mut searches) = (Vec::new(), Vec::new());
     for block in section.blocks("retry_join")? {
-        joins.extend(retry_join(&block, warnings)?);
+        let (section, at) = (block.open("retry_join", &[RETRY_JOIN_KEYS], warnings)?, &block.location);
+        let join = retry_join(&section, at)?;
+        if !join.leader_api_addr.is_empty() {
+            for key in ["auto_join", "auto_join_scheme", "auto_join_port"] {
+                section.warn(key, "has no effect in a block with \"leader_api_addr\"", warnings);
+            }
+            named.push(join);
+            continue;
+        }
+        let (provider, problem) = section.parsed_text("auto_join", |text| Ok(Provider::parse(text)))?.ok_or_else(|| {
+            at.error("retry_join needs \"leader_api_addr\", the API address of a node to join, or \"auto_join\"")
+        })?;
+        if let Some(problem) = problem {
+            section.warn("auto_join", &problem, warnings);
+        }
+        let scheme = section.string("auto_join_scheme")?.unwrap_or_default();
+        let port = section.unsigned("auto_join_port")?.unwrap_or_default();
+        let search = AutoJoin::new(provider, &scheme, port, join);
+        searches.push(search.map_err(|why| at.error(format!("retry_join with auto_join: {why}")))?);
     }
-    Ok(joins)
+    Ok((named, searches))
 }
 
-/// Parses a `retry_join` block. Returns `None` if it has only `auto_join`, which causes a warning.
-fn retry_join(
-    block: &Block<'_>,
-    warnings: &mut Vec<ConfigWarning>,
-) -> Result<Option<RetryJoin>, ConfigError> {
-    let section = block.open("retry_join", &[RETRY_JOIN_KEYS], warnings)?;
+/// Parses the address and the TLS settings of a `retry_join` block. The address can be empty.
+fn retry_join(section: &Section<'_>, at: &Location) -> Result<RetryJoin, ConfigError> {
     let path = |key: &str| section.string(key).map(|path| path.map(PathBuf::from));
-    let Some(leader_api_addr) = section.parsed_text("leader_api_addr", address::api_url)? else {
-        if section.string("auto_join")?.is_some() {
-            return Ok(None);
-        }
-        return Err(block
-            .location
-            .error("retry_join needs \"leader_api_addr\", the API address of a node to join"));
-    };
     let join = RetryJoin {
-        leader_api_addr,
+        leader_api_addr: section.parsed_text("leader_api_addr", address::api_url)?.unwrap_or_default(),
         leader_ca_cert_file: path("leader_ca_cert_file")?,
         leader_ca_cert: section.string("leader_ca_cert")?,
         leader_client_cert_file: path("leader_client_cert_file")?,
@@ -359,8 +384,8 @@ fn retry_join(
             .map(ClientKeyPem),
         leader_tls_servername: section.string("leader_tls_servername")?,
     };
-    check_trust(&join, &block.location)?;
-    Ok(Some(join))
+    check_trust(&join, at)?;
+    Ok(join)
 }
 
 fn check_trust(join: &RetryJoin, at: &Location) -> Result<(), ConfigError> {

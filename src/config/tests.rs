@@ -416,6 +416,7 @@ fn invalid_values_are_reported_with_the_remedy() {
         (with_raft(" retry_join {}"), "needs \"leader_api_addr\""),
         (with_raft(" retry_join { leader_api_addr = \"10.0.0.2:8200\" }"), "has no scheme"),
         (with_raft(" retry_join = \"x\""), "must be a block"),
+        (with_raft(" site = \"a b\""), "the name of a site must have 1 to 63 letters"),
         (with_raft(" retry_join_as_non_voter = true"), "needs at least one retry_join"),
         (with_raft(" disable_clustering = true"), "disable_clustering cannot be used with storage \"raft\""),
         (
@@ -474,7 +475,7 @@ fn settings_that_are_safe_to_change_are_warnings() {
         (large.clone(), "max_entry_size"),
         (with_raft("performance_multiplier = 20"), "performance_multiplier"),
         (
-            with_raft("retry_join_as_non_voter = true\nretry_join { auto_join = \"provider=k8s\" }"),
+            with_raft("retry_join_as_non_voter = true\nretry_join { auto_join = \"provider=gce\" }"),
             "auto_join",
         ),
         (with_top("service_registration \"consul\" { address = \"a:8500\" }"), "service_registration"),
@@ -656,7 +657,7 @@ fn top_level_addresses_override_the_storage_block() {
 }
 
 #[test]
-fn auto_join_is_a_warning() {
+fn incomplete_auto_join_is_a_warning() {
     let config = config(&with_raft(" retry_join {\n  auto_join = \"provider=aws\"\n }"));
     assert!(raft(&config).retry_join.is_empty());
     assert_eq!(config.warnings[0].key, "auto_join");

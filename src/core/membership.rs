@@ -5,7 +5,7 @@ use std::time::Duration;
 use keystead_client::documents::NodeAddress;
 use keystead_raft::{
     AutopilotConfig, AutopilotState, BoxFuture, ClusterTlsKeys, KeyRotation, MembershipError, NodeStatus,
-    Problem, StopSafety, Verification,
+    Problem, SitesState, StopSafety, Verification,
 };
 
 use crate::logical::ApiError;
@@ -15,6 +15,22 @@ pub type AutopilotChange = Box<dyn Fn(&mut AutopilotConfig) -> Result<(), Member
 
 /// A function that changes the rotation intervals of the cluster port's TLS keys.
 pub type RotationChange = Box<dyn Fn(&mut KeyRotation) + Send + Sync>;
+
+/// A change of the roles of the sites.
+#[derive(Debug)]
+pub enum SiteChange {
+    /// Names the active and the standby site.
+    Configure {
+        /// The site that votes.
+        active: String,
+        /// The site that replicates without a vote.
+        standby: String,
+    },
+    /// Ends both roles.
+    Clear,
+    /// Moves the votes to this site.
+    Switch(String),
+}
 
 /// A member, with the state that it has just reported.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -68,6 +84,13 @@ pub trait Membership: Send + Sync + 'static {
     fn promote(&self, node_id: String) -> BoxFuture<'_, Result<(), ApiError>>;
     /// Makes a member a non-voter.
     fn demote(&self, node_id: String) -> BoxFuture<'_, Result<(), ApiError>>;
+    /// The sites and their health.
+    ///
+    /// # Errors
+    /// [`ApiError::Sealed`] before this node belongs to a cluster.
+    fn sites(&self) -> Result<SitesState, ApiError>;
+    /// Changes the roles of the sites. After [`ApiError::NoLeader`], the next leader continues.
+    fn change_sites(&self, change: SiteChange) -> BoxFuture<'_, Result<(), ApiError>>;
     /// Autopilot's configuration, as this node has applied it.
     ///
     /// # Errors

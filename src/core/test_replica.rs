@@ -503,6 +503,14 @@ impl Node for FakeNode {
 }
 
 impl Membership for FakeNode {
+    fn sites(&self) -> Result<keystead_raft::SitesState, ApiError> {
+        Ok(keystead_raft::SitesState::default())
+    }
+
+    fn change_sites(&self, _: super::membership::SiteChange) -> BoxFuture<'_, Result<(), ApiError>> {
+        Box::pin(async { Ok(()) })
+    }
+
     fn node_id(&self) -> String {
         "n1".to_owned()
     }

@@ -122,6 +122,7 @@ fn write(request: &EngineRequest<'_>, mut fields: KeyFields, view: &mut MountVie
     };
     let (mount, name) = (request.mount.path.clone(), request.param("name").to_owned());
     key.save(&name, view)?;
+    view.mark_new_key();
     view.after_commit(move || tracing::info!(mount, name, "stored a TOTP key"));
     Ok(response)
 }
@@ -133,16 +134,18 @@ fn current_code(request: &EngineRequest<'_>, _: NoFields, view: &mut MountView) 
 }
 
 fn check_code(request: &EngineRequest<'_>, fields: CodeFields, view: &mut MountView) -> HandlerResult {
+    const ALREADY_USED: &str = "code already used; wait until the next time period";
     let (sent, now_s) = (fields.code.unwrap_or_default(), view.now_ms() / 1_000);
     require(!sent.is_empty(), "the code value is required")?;
     let (mut key, code) = (Key::required(request, view)?, sent.expose().trim());
     key.used.retain(|(_, expires_s)| *expires_s > now_s);
     let is_used = key.used.iter().any(|(used, _)| used.ct_eq(code));
-    require(!is_used, "code already used; wait until the next time period")?;
+    require(!is_used, ALREADY_USED)?;
     // Another spelling of a used code, such as `+12345` for `012345`, must not be valid.
     let is_digits = code.bytes().all(|byte| byte.is_ascii_digit());
     let step = key.with_totp(|totp| totp.check(code, now_s)).filter(|_| is_digits);
     if let Some(step) = step {
+        require(!view.is_before_recovery(key.period.0.saturating_mul(step * 1_000))?, ALREADY_USED)?;
         key.used.push((code.to_owned().into(), key.period.0.saturating_mul(step + 2)));
         key.save(request.param("name"), view)?;
         view.after_commit(|| metrics::counter!("keystead_totp_codes_accepted_total").increment(1));

@@ -9,8 +9,9 @@ use crate::{
     barrier::{MountId, RecordType},
     identity::Store,
     logical::{ApiError, Page, record::Record},
+    policy::password_policies,
     seal::{KeyHsm, KeyHsms},
-    secret::SecretBytes,
+    secret::{SecretBytes, SecretString},
     state::{
         Cacheable, ListEntry, MountEntry, MountTable, Preparation, Transaction,
         tasks::{Task, TaskId},
@@ -27,7 +28,7 @@ use crate::{
 pub struct MountView<'a> {
     pub(super) txn: &'a mut Transaction,
     unsealed: &'a Unsealed,
-    mount: &'a MountEntry,
+    pub(super) mount: &'a MountEntry,
     /// The id with which the storage keys of the records begin.
     root: MountId,
     /// For the cubbyhole: the name of the folder of the client's token.
@@ -113,6 +114,13 @@ impl<'a> MountView<'a> {
         crate::state::restores::latest_ms(self.txn)
     }
 
+    /// Whether this cluster time is before the latest recovery from a lost quorum.
+    ///
+    /// Refuse a one-time credential of that time: the record of its use may be lost.
+    pub fn is_before_recovery(&mut self, time_ms: u64) -> Result<bool, ApiError> {
+        Ok(time_ms < crate::state::restores::recovered_ms(self.txn)?)
+    }
+
     /// Returns the path of the mount, for log events and metrics.
     pub fn mount_path(&self) -> &'a str {
         &self.mount.path
@@ -123,6 +131,19 @@ impl<'a> MountView<'a> {
     /// The value is never stale. It is dropped when the node is sealed.
     pub fn cached<T: Cacheable>(&mut self, path: &[&str]) -> Result<Option<Arc<T>>, ApiError> {
         self.unsealed.parsed.get(self.root, &full_path(&self.owner, path), self.txn)
+    }
+
+    /// Generates a password by a policy in `sys/policies/password`. `None` if there is no such policy.
+    pub fn generate_password(&mut self, policy: &str) -> Result<Option<SecretString>, ApiError> {
+        password_policies::generate(policy, self.txn)
+    }
+
+    /// Like [`cached`](Self::cached), for a pool of connections. All requests of a node share one value.
+    ///
+    /// It is never evicted. It is dropped when the node is sealed, and within seconds after its
+    /// record has changed or its mount was disabled. `parse` must not connect.
+    pub fn connections<T: Cacheable>(&mut self, path: &[&str]) -> Result<Option<Arc<T>>, ApiError> {
+        self.unsealed.parsed.keep(self.root, path, self.txn)
     }
 
     /// Writes a record, in a version that all members of the cluster can read.
@@ -279,6 +300,11 @@ impl<'a> MountView<'a> {
     /// `report` is not called if the leader fails before it knows the outcome.
     pub fn after_commit(&mut self, report: impl FnOnce() + Send + Sync + 'static) {
         self.txn.after_commit(report);
+    }
+
+    /// Marks a request that stores a new key. Its response waits briefly until the standby site has the key.
+    pub fn mark_new_key(&mut self) {
+        self.txn.has_new_key = true;
     }
 
     /// Marks the request or task as a deletion, which is possible while a disk is almost full.

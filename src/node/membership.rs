@@ -5,12 +5,12 @@ use std::sync::Arc;
 use keystead_client::documents::NodeAddress;
 use keystead_raft::{
     AutopilotConfig, AutopilotState, BoxFuture, ClusterTlsKeys, KeyRotation, MembershipError, ProbeResult,
-    Problem, ProposeError, Replica, StepDownError, StopSafety, Verification,
+    Problem, ProposeError, Replica, SitesState, StepDownError, StopSafety, Verification,
 };
 
 use super::VaultNode;
 use crate::{
-    core::membership::{AutopilotChange, MemberState, Membership, RotationChange},
+    core::membership::{AutopilotChange, MemberState, Membership, RotationChange, SiteChange},
     core::node::Node as _,
     logical::ApiError,
 };
@@ -131,6 +131,24 @@ impl Membership for VaultNode {
         })
     }
 
+    fn sites(&self) -> Result<SitesState, ApiError> {
+        Ok(self.member_replica()?.sites_state())
+    }
+
+    fn change_sites(&self, change: SiteChange) -> BoxFuture<'_, Result<(), ApiError>> {
+        Box::pin(async move {
+            let replica = self.member_replica()?;
+            let changed = match &change {
+                SiteChange::Configure { active, standby } => replica.sites.configure(active, standby).await,
+                SiteChange::Clear => replica.sites.clear().await,
+                SiteChange::Switch(site) => replica.sites.switch(site).await,
+            };
+            changed.map_err(membership_error)?;
+            tracing::info!(?change, "the roles of the sites were set");
+            Ok(())
+        })
+    }
+
     fn autopilot_config(&self) -> Result<AutopilotConfig, ApiError> {
         Ok(self.member_replica()?.directory().autopilot.clone())
     }
@@ -190,7 +208,9 @@ pub fn membership_error(error: MembershipError) -> ApiError {
         | MembershipError::Invalid(_)
         | MembershipError::Unsafe { .. } => ApiError::invalid(error.to_string()),
         MembershipError::NotNonVoter | MembershipError::NotVoter => ApiError::Refused(error.to_string()),
-        MembershipError::Propose(_) | MembershipError::Pending { .. } => ApiError::Busy(error.to_string()),
+        MembershipError::Propose(_)
+        | MembershipError::Pending { .. }
+        | MembershipError::SitePending { .. } => ApiError::Busy(error.to_string()),
         MembershipError::Directory(_) => ApiError::internal("the directory", &error),
     }
 }

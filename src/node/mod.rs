@@ -61,7 +61,7 @@ use parking_lot::RwLock;
 use tokio::sync::watch;
 
 pub use cluster_tls::external_ca::CertificateExpiry;
-pub use join::target::JoinTarget;
+pub use join::{auto_join::Discovery, target::JoinTarget};
 pub use keys::{ClusterName, VaultKeys};
 pub use recovery::foreign_cluster::Lineage;
 pub use seals::Seals;
@@ -90,14 +90,18 @@ pub struct NodeSettings {
     pub cluster_name: Option<String>,
     /// The nodes through which this node joins a cluster.
     pub retry_join: Vec<Arc<JoinTarget>>,
-    /// Whether a `retry_join` block has only `auto_join`, with which this node cannot find others.
-    pub auto_join: bool,
+    /// The searches for more such nodes.
+    pub auto_join: Vec<Arc<Discovery>>,
+    /// Whether an `auto_join` has a provider with which this node cannot find others.
+    pub has_unsupported_auto_join: bool,
     /// Whether to join as a non-voter.
     pub non_voter: bool,
     /// Directory in which scheduled snapshots may be stored.
     pub snapshot_directory: Option<PathBuf>,
     /// Whether this node takes over leadership when possible.
     pub preferred_leader: bool,
+    /// The site in which this node runs.
+    pub site: Option<String>,
     /// Timeouts of this node, from `performance_multiplier`.
     pub timeouts: Timeouts,
     /// Maximum size of a log entry in bytes, if the cluster is initialized on this node.
@@ -227,6 +231,7 @@ impl VaultNode {
                 }
             }
         }
+        node.spawn_auto_join();
         node.clone().spawn_address_discovery();
         node.clone().spawn_auto_unseal();
         if !node.settings.seals.all().is_empty() {
@@ -252,7 +257,6 @@ impl VaultNode {
             tracing::warn!(
                 "this node was recovered from lost quorum: other nodes can join once it is unsealed"
             );
-            self.clone().complete_recovery_when_unsealed();
         }
         Ok(())
     }
@@ -352,6 +356,7 @@ impl VaultNode {
             application: self.arc(),
             quorum_reads: self.settings.quorum_reads,
             preferred_leader: self.settings.preferred_leader,
+            site: self.settings.site.clone(),
             feature_level: feature_level(),
             version: crate::core::VERSION.to_owned(),
             timeouts: self.settings.timeouts,
@@ -498,7 +503,7 @@ async fn run_background_work(node: Weak<VaultNode>, mut stopping: watch::Receive
     loop {
         let began = Instant::now();
         let Some(node_now) = node.upgrade() else { return };
-        let core = node_now.core().filter(|_| !node_now.recovery.is_incomplete());
+        let core = node_now.core();
         drop(node_now);
         let wait = match core {
             None => IDLE,

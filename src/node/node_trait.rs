@@ -257,6 +257,7 @@ impl Node for VaultNode {
                 leader: member.leader,
                 voter: member.voter,
                 protocol_version: "3".to_owned(),
+                site: replica.directory().sites.of(member.raft_id).map(str::to_owned),
                 silent_for: (member.since_contact > SILENT)
                     .then(|| go_duration(member.since_contact.as_secs().try_into().unwrap_or(i64::MAX))),
                 round_trip: member.round_trip.map(round_trip_text),

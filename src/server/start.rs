@@ -21,12 +21,13 @@ use crate::{
     api,
     audit::AllowedDevices,
     config::{
-        DEFAULT_ENTRY_SIZE, LinearizableReads, ListenAddress, PodConfig, RaftStorageConfig, RetryJoin,
-        SealStanza, SealStanzaKind, ServerConfig, StorageConfig, TcpListenerConfig,
+        AutoJoin, DEFAULT_ENTRY_SIZE, LinearizableReads, ListenAddress, PodConfig, Provider,
+        RaftStorageConfig, RetryJoin, SealStanza, SealStanzaKind, ServerConfig, StorageConfig,
+        TcpListenerConfig,
     },
     core::{Core, Settings, node::Node as _},
     logical::uuid,
-    node::{JoinTarget, NodeSettings, Seals, VaultNode},
+    node::{Discovery, JoinTarget, NodeSettings, Seals, VaultNode},
     seal,
     secret::SecretString,
 };
@@ -108,11 +109,14 @@ impl Server {
         let listener =
             listener.ok_or_else(|| CommandError("a listener \"tcp\" must be configured".into()))?;
         warn_about_file_seals(&config.seals);
-        let mut listeners = config
-            .listeners
-            .iter()
-            .map(|listener| Listener::open(listener, config))
-            .collect::<Result<Vec<_>, _>>()?;
+        let open_listeners = || {
+            config
+                .listeners
+                .iter()
+                .map(|listener| Listener::open(listener, config))
+                .collect::<Result<Vec<_>, _>>()
+        };
+        let mut listeners = open_listeners()?;
         let api_addr = match &config.api_addr {
             Some(addr) => addr.clone(),
             None => derived_api_addr(config, listener)?,
@@ -122,16 +126,24 @@ impl Server {
         let broken = |e: &dyn std::fmt::Display| {
             CommandError(format!("error initializing storage of type {kind}: {e}"))
         };
-        let (raft, temporary) = storage(&config.storage).map_err(|e| broken(&e.0))?;
+        let (mut raft, temporary) = storage(&config.storage).map_err(|e| broken(&e.0))?;
+        if peers_file::exists(&raft) {
+            // The recovery may wait for other nodes. Clients would hang at a port that accepts nothing.
+            listeners.clear();
+            let recovered =
+                Box::pin(peers_file::recover(config, &mut raft, &cluster_listener, &api_addr)).await;
+            recovered.map_err(|e| broken(&e.0))?;
+            listeners = open_listeners()?;
+        }
         let (path, log_engine) = (raft.path.clone(), raft.log_engine);
         let dir = tokio::task::spawn_blocking(move || DataDir::open_with(path, log_engine))
             .await?
             .map_err(|e| broken(&e))?;
         let node_id = node_id(&raft, dir.path())?;
-        let dir = peers_file::recover_if_requested(config, dir).await.map_err(|e| broken(&e.0))?;
         let dir = Arc::new(dir);
         listeners.iter_mut().for_each(|listener| listener.add_node_headers(config, &node_id));
         let retry_join = raft.retry_join.iter().map(join_target).collect::<Result<_, _>>()?;
+        let auto_join = discoveries(&raft)?;
         let max_entry_size = max_entry_size(&raft)?;
         let pid_file = config.pid_file.as_deref().map(PidFile::write).transpose()?;
         let disabled = config.seals.iter().filter(|stanza| stanza.disabled).map(|stanza| stanza.name.clone());
@@ -160,10 +172,12 @@ impl Server {
             cluster_listener,
             cluster_name: config.cluster_name.clone(),
             retry_join,
-            auto_join: raft.auto_join,
+            has_unsupported_auto_join: auto_join.len() < raft.auto_join.len(),
+            auto_join,
             non_voter: raft.retry_join_as_non_voter,
             snapshot_directory: raft.snapshot_directory.clone(),
             preferred_leader: raft.preferred_leader,
+            site: raft.site.clone(),
             timeouts,
             max_entry_size,
             quorum_reads: config.linearizable_reads == LinearizableReads::Quorum,
@@ -453,6 +467,18 @@ pub(super) fn join_target(stanza: &RetryJoin) -> Result<Arc<JoinTarget>, Command
     JoinTarget::with_tls_files(&stanza.leader_api_addr, read_tls)
         .map(Arc::new)
         .map_err(|e| CommandError(format!("retry_join {}: {e}", stanza.leader_api_addr)))
+}
+
+/// Creates the searches of all `auto_join` with a supported provider, and checks their TLS settings.
+pub(super) fn discoveries(raft: &RaftStorageConfig) -> Result<Vec<Arc<Discovery>>, CommandError> {
+    let create = |config: AutoJoin| -> Result<_, CommandError> {
+        join_target(&config.block_for(&format!("{}://auto-join", config.scheme)))?;
+        Ok(Arc::new(Discovery::new(config.clone(), move |address| {
+            join_target(&config.block_for(address)).map_err(|CommandError(why)| why)
+        })))
+    };
+    let supported = raft.auto_join.iter().filter(|config| !matches!(config.provider, Provider::Unsupported));
+    supported.cloned().map(create).collect()
 }
 
 /// Reads the certificate files of a `retry_join` stanza.

@@ -140,6 +140,8 @@ pub struct Transaction {
     pub is_local_read: bool,
     /// Whether it runs a public route of an engine.
     pub is_public: bool,
+    /// Whether it stores a new key, so that its response waits for the standby site.
+    pub has_new_key: bool,
     /// Whether a record was encrypted with a newer key than `barrier` has.
     needs_newer_keys: bool,
     /// What [`hold`](Self::hold) keeps alive until the outcome of the log entry is known.
@@ -192,6 +194,7 @@ impl Transaction {
             omits_response_of: None,
             is_local_read: false,
             is_public: false,
+            has_new_key: false,
             needs_newer_keys: false,
             guards: Vec::new(),
             reports: Vec::new(),

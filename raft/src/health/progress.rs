@@ -27,10 +27,29 @@ impl Position {
     }
 }
 
+/// The time up to which a member has the leader's log. It needs no time for each entry.
+#[derive(Clone, Copy)]
+struct Completeness {
+    /// The member has all entries from before this time.
+    until: Instant,
+    /// The leader's last index at a later time. `until` advances when the member reaches it.
+    next: (u64, Instant),
+}
+
+impl Completeness {
+    fn update(&mut self, index: u64, last_index: u64, now: Instant) {
+        if index >= self.next.0 {
+            *self = Self { until: self.next.1, next: (last_index, now) };
+        }
+    }
+}
+
 #[derive(Default)]
 struct Positions {
     term: u64,
     members: BTreeMap<u64, Position>,
+    /// The members that lack entries.
+    lagging: BTreeMap<u64, Completeness>,
     /// The last entry that a majority has. A new leader finds it step by step, before it commits.
     majority: Position,
     /// Since when openraft refuses proposals, because the acknowledgements are late.
@@ -59,9 +78,17 @@ impl ProgressWatch {
             *positions = Positions { term: leader.term(), ..Positions::default() };
         }
         positions.members.retain(|id, _| directory.member(*id).is_some());
+        let last_index = progress.last_index();
+        positions
+            .lagging
+            .retain(|id, _| directory.member(*id).is_some() && index_of(&progress, *id) < last_index);
         for id in directory.members.iter().map(|member| member.raft_id) {
             let index = index_of(&progress, id);
-            positions.members.entry(id).or_default().update(index, index < progress.last_index(), now);
+            positions.members.entry(id).or_default().update(index, index < last_index, now);
+            if index < last_index {
+                let first = Completeness { until: now, next: (last_index, now) };
+                positions.lagging.entry(id).or_insert(first).update(index, last_index, now);
+            }
         }
         let mut indexes: Vec<u64> = voters.iter().map(|id| index_of(&progress, *id)).collect();
         indexes.sort_unstable();
@@ -74,6 +101,12 @@ impl ProgressWatch {
     /// Returns for how long a member has received none of the entries that it lacks.
     pub(crate) fn member_waiting_for(&self, raft_id: u64) -> Duration {
         self.0.lock().members.get(&raft_id).map_or(Duration::ZERO, |position| position.waiting_for())
+    }
+
+    /// Returns the age of the oldest entry that a member lacks, or up to twice as much.
+    /// It counts at most from the start of the term.
+    pub(crate) fn member_lag(&self, raft_id: u64) -> Duration {
+        self.0.lock().lagging.get(&raft_id).map_or(Duration::ZERO, |complete| complete.until.elapsed())
     }
 
     /// Returns for how long this leader has committed none of its waiting entries, or could accept none.
@@ -91,6 +124,19 @@ fn index_of(progress: &ReplicationProgress, raft_id: u64) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn slow_progress_does_not_hide_a_growing_lag() {
+        let start = Instant::now();
+        let at = |seconds| start + Duration::from_secs(seconds);
+        let lag_s = |index_at: fn(u64) -> u64| {
+            let mut complete = Completeness { until: start, next: (1, start) };
+            (1..=100).for_each(|second| complete.update(index_at(second), second * 10, at(second)));
+            (at(100) - complete.until).as_secs()
+        };
+        assert_eq!(lag_s(|second| second * 10 - 10), 1);
+        assert!(lag_s(|second| second * 5) >= 50);
+    }
 
     #[test]
     fn only_a_position_that_should_advance_waits() {

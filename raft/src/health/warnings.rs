@@ -1,7 +1,7 @@
 //! Warnings about the members for the operator: lost quorum, silent members, full disks, wrong
 //! clocks.
 //!
-//! The texts contain only node ids and durations, so they may be shown without a token.
+//! The texts contain only node ids, sites and durations, so they may be shown without a token.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -39,6 +39,7 @@ enum Topic {
     Unhealthy(String),
     Clock(String),
     ClusterTime,
+    Site,
 }
 
 impl Topic {
@@ -52,6 +53,7 @@ impl Topic {
             Self::CannotServe => "the warning that this node cannot serve has ended".into(),
             Self::Clock(node_id) => format!("the clock of {node_id} is right again"),
             Self::ClusterTime => "cluster time agrees with the clocks again".into(),
+            Self::Site => "the warning about the site of this node has ended".into(),
             Self::SlowNetwork => "the round trips between the nodes are within the limit again".into(),
         }
     }
@@ -382,6 +384,24 @@ impl MemberWarnings {
         }
     }
 
+    /// Returns the warning about a configured site that does not fit a cluster with a standby site.
+    fn wrong_site(&self) -> Option<String> {
+        let (directory, node) = (self.view.directory.current(), &self.view.local_node);
+        let (sites, active) = (&directory.sites, &directory.sites.roles.as_ref()?.active);
+        match sites.of(node.raft_id) {
+            Some(site) if sites.is_fixed(node.raft_id) && node.site.as_deref() != Some(site) => {
+                Some(format!(
+                    "This node stays in site {site}, although its configuration differs. Set site = \"{site}\", or \
+                 remove the node and let it join again."
+                ))
+            }
+            None if node.site.is_none() => Some(format!(
+                "This node names no site, and only site {active} votes. Set `site` in the block storage \"raft\"."
+            )),
+            _ => None,
+        }
+    }
+
     fn by_topic(&self) -> BTreeMap<Topic, String> {
         let mut warnings = BTreeMap::new();
         let (directory, local_node) = (self.view.directory.current(), &self.view.local_node);
@@ -409,6 +429,7 @@ impl MemberWarnings {
         }
         self.member_warnings(&mut warnings);
         self.clock_warnings(&mut warnings);
+        warnings.extend(self.wrong_site().map(|text| (Topic::Site, text)));
         warnings.extend(self.slow_network().map(|text| (Topic::SlowNetwork, text)));
         warnings
     }

@@ -70,10 +70,17 @@ impl LeadershipTransfers {
     pub fn target(&self, accepts: impl Fn(NodeStatus) -> bool) -> Option<u64> {
         let view = &self.view;
         let (directory, progress) = (view.directory.current(), view.progress());
+        // After a switch of sites all voters are far away, and each lacks the entries in flight.
+        let in_flight = match view.raft.voter_ids().any(|id| view.is_local(id)) {
+            true => 0,
+            false => progress.last_index().saturating_sub(progress.committed_index()),
+        };
         let candidates = view.raft.voter_ids().filter(|id| {
             !view.is_local(*id)
                 && view.keeps_vote(&directory, *id)
-                && progress.missing_entries(*id).is_some_and(|missing| missing <= MAX_MISSING_ENTRIES)
+                && progress
+                    .missing_entries(*id)
+                    .is_some_and(|missing| missing <= MAX_MISSING_ENTRIES + in_flight)
         });
         let accepted = candidates.filter_map(|id| {
             let peer =

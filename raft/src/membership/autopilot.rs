@@ -281,8 +281,8 @@ impl Autopilot {
     }
 
     async fn remove_dead(&self, state: &AutopilotState, led_for: Duration) {
-        let config = self.view.directory.current().autopilot.clone();
-        let Some(dead) = next_dead(&config, &state.servers, led_for) else { return };
+        let directory = self.view.directory.current();
+        let Some(dead) = next_dead(&directory, &state.servers, led_for) else { return };
         let silent_s = dead.last_contact.as_secs();
         match self.members.remove_raft_id(dead.raft_id).await {
             Ok(_) => {
@@ -311,11 +311,13 @@ impl Autopilot {
 }
 
 /// The next dead member to remove, if any: non-voters first, then the one with the oldest contact.
+/// The standby site stays, because it has to catch up by itself after an outage of any length.
 fn next_dead<'a>(
-    config: &AutopilotConfig,
+    directory: &Directory,
     servers: &'a [ServerState],
     led_for: Duration,
 ) -> Option<&'a ServerState> {
+    let config = &directory.autopilot;
     if !config.cleanup_dead_servers {
         return None;
     }
@@ -325,6 +327,7 @@ fn next_dead<'a>(
     servers
         .iter()
         .filter(|server| !server.leader && server.last_contact.min(led_for) >= threshold)
+        .filter(|server| !directory.sites.is_standby(server.raft_id))
         .filter(|server| !server.voter || may_lose_voter)
         .max_by_key(|server| (!server.voter, server.last_contact))
 }
@@ -376,7 +379,8 @@ mod tests {
     }
 
     fn removed(config: &AutopilotConfig, servers: &[ServerState], led_s: u64) -> Option<u64> {
-        next_dead(config, servers, Duration::from_secs(led_s)).map(|server| server.raft_id)
+        let directory = Directory { autopilot: config.clone(), ..Directory::default() };
+        next_dead(&directory, servers, Duration::from_secs(led_s)).map(|server| server.raft_id)
     }
 
     #[test]
@@ -393,6 +397,14 @@ mod tests {
     fn dead_non_voter_is_removed_at_any_quorum() {
         let servers = [server(1, true, 0), server(2, false, 61), server(3, false, 59)];
         assert_eq!(removed(&cleaning(), &servers, 1_000), Some(2));
+    }
+
+    #[test]
+    fn dead_standby_site_is_never_removed() {
+        let directory =
+            Directory { autopilot: cleaning(), ..crate::membership::sites::tests::two_sites(false) };
+        let servers = [1, 2, 3, 4, 5, 6].map(|id| server(id, id <= 3, if id <= 3 { 0 } else { 100_000 }));
+        assert_eq!(next_dead(&directory, &servers, Duration::MAX), None);
     }
 
     #[test]

@@ -113,7 +113,9 @@ impl Members {
                 }
                 directory.remove(old);
             }
-            directory.members.push(member.clone());
+            // With a standby site, a member gets its vote when it names the active site.
+            let voter = member.voter && directory.sites.roles.is_none();
+            directory.members.push(DirectoryMember { voter, ..member.clone() });
             Ok(true)
         };
         self.directory.change(change).await
@@ -176,6 +178,12 @@ impl Members {
         let promoted = self.directory.change(|directory| {
             let member = directory.members.iter_mut().find(|member| member.node_id == node_id);
             let member = member.filter(|member| !member.voter).ok_or(MembershipError::NotNonVoter)?;
+directory.sites.check_not_switching()?;
+if directory.sites.roles.is_some() && !directory.sites.is_active(member.raft_id) {
+return Err(MembershipError::Invalid(format!(
+"{node_id} is not in the active site, and only that site votes; use `keystead operator raft site switch`"
+)));
+}
             member.voter = true;
             Ok(true)
         });
@@ -221,6 +229,7 @@ impl Members {
         directory: &Directory,
         member: &DirectoryMember,
     ) -> Result<(), MembershipError> {
+        directory.sites.check_not_switching()?;
         let voters: Vec<u64> = self.view.raft.voter_ids().collect();
         let limits = Limits::of_autopilot(&self.view);
         // The change is a log entry, so a voter that only answers heartbeats does not help.

@@ -15,6 +15,7 @@ use bytes::Bytes;
 use keystead_storage::RecordKey;
 use parking_lot::RwLock;
 
+use super::sites::Sites;
 use crate::{
     application::Application,
     codec::{self, DecodeError},
@@ -24,7 +25,9 @@ use crate::{
 
 /// Name of the state record that holds the member directory.
 pub(crate) const DIRECTORY_RECORD: &str = "directory";
-const FORMAT: u8 = 4;
+const FORMAT: u8 = 5;
+/// Format of a directory without sites, which release 0.1.0 reads. It lacks the last field.
+const FORMAT_WITHOUT_SITES: u8 = 4;
 /// Maximum number of removed members that are remembered.
 /// Forgetting older ones is safe: a Raft id is random and never reused.
 const MAX_TOMBSTONES: usize = 4096;
@@ -209,6 +212,16 @@ pub enum MembershipError {
         /// Time waited, in seconds.
         waited_s: u64,
     },
+    /// The votes or the leadership have not reached the active site in time.
+    #[error(
+        "site {site:?} has not taken over after {waited_s} s; the cluster keeps trying: see `keystead operator raft list-peers`"
+    )]
+    SitePending {
+        /// The site that shall vote.
+        site: String,
+        /// Time waited, in seconds.
+        waited_s: u64,
+    },
     /// The member with this Raft id was removed from the cluster earlier.
     #[error(
         "this node was removed from the cluster; stop this node, run `keystead operator raft rebuild -config=FILE` and start it again"
@@ -257,6 +270,8 @@ pub struct Directory {
     pub authorities: Vec<CaCertificate>,
     /// Rotation intervals of the TLS keys.
     pub key_rotation: KeyRotation,
+    /// The sites of the members. It must remain the last field.
+    pub sites: Sites,
 }
 
 impl Directory {
@@ -287,7 +302,9 @@ impl Directory {
         self.ancestors.push(std::mem::replace(&mut self.cluster_id, cluster_id));
         if epoch == 1 {
             self.ancestors.clear();
+            self.sites.roles = None;
         }
+        self.sites.activate_site_of(survivor);
         // The CAs of the former cluster certified its nodes, not those of this one.
         self.authorities.clear();
         self.epoch = epoch;
@@ -346,6 +363,7 @@ impl Directory {
         if self.members.len() == before {
             return false;
         }
+        self.sites.by_member.remove(&raft_id);
         self.tombstones.push(raft_id);
         if self.tombstones.len() > MAX_TOMBSTONES {
             self.tombstones.remove(0);
@@ -357,7 +375,7 @@ impl Directory {
     /// `mac` computes the MAC over format and body.
     pub fn encode<E>(&self, mac: impl FnOnce(&[u8]) -> Result<[u8; 32], E>) -> Result<Bytes, E> {
         let signed = self.signed();
-        let mut out = vec![FORMAT];
+        let mut out = vec![signed[0]];
         out.extend_from_slice(&mac(&signed)?);
         out.extend_from_slice(&signed[1..]);
         Ok(out.into())
@@ -366,6 +384,10 @@ impl Directory {
     fn signed(&self) -> Vec<u8> {
         let mut signed = vec![FORMAT];
         signed.extend_from_slice(&codec::encode(self));
+        if self.sites == Sites::default() {
+            signed[0] = FORMAT_WITHOUT_SITES;
+            signed.truncate(signed.len() - codec::encode(&self.sites).len());
+        }
         signed
     }
 
@@ -373,11 +395,13 @@ impl Directory {
     /// [`verify`](Self::verify) checks the MAC.
     pub fn decode(record: &[u8]) -> Result<(Self, [u8; 32]), DecodeError> {
         let (&format, rest) = record.split_first().ok_or(DecodeError::Short)?;
-        if format != FORMAT {
-            return Err(DecodeError::Unknown("directory format", u64::from(format)));
-        }
+        let missing = match format {
+            FORMAT => Bytes::new(),
+            FORMAT_WITHOUT_SITES => codec::encode(&Sites::default()),
+            _ => return Err(DecodeError::Unknown("directory format", u64::from(format))),
+        };
         let (mac, body) = rest.split_first_chunk::<32>().ok_or(DecodeError::Short)?;
-        Ok((codec::decode(body)?, *mac))
+        Ok((codec::decode(&[body, &missing[..]].concat())?, *mac))
     }
 
     /// Returns whether the MAC of the member directory is valid; `None` while this node is sealed.

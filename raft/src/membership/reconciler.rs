@@ -3,16 +3,23 @@
 //! A join, a replacement and a removal each change the directory in one transaction. The leader
 //! then changes Raft's membership step by step. Every step may be repeated, so the next leader
 //! continues after a failure.
+//!
+//! A switch of sites has three steps: one joint change to the whole standby site, the exchange of the
+//! roles in the directory, and a transfer of leadership. It can be cancelled only before the first.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
 use openraft::{ChangeMembers, async_runtime::watch::WatchReceiver as _};
 
-use super::directory::Directory;
-use crate::{cluster_view::ClusterView, types::Member};
+use super::{directory::Directory, directory_writer::DirectoryWriter};
+use crate::{
+    cluster_view::ClusterView, health::sites::obstacle, leadership::transfer::LeadershipTransfers,
+    types::Member,
+};
 
 const INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum number of log entries that a learner may lack to become a voter.
@@ -34,6 +41,8 @@ struct RaftMembership {
     names: BTreeMap<u64, String>,
     /// Learners that are reachable and have caught up.
     ready: BTreeSet<u64>,
+    /// Whether a switch of sites has waited too long for the standby site.
+    is_switch_overdue: bool,
 }
 
 /// One change of Raft's membership.
@@ -47,6 +56,10 @@ enum Step {
     SetVoters(BTreeSet<u64>),
     /// Ends replication to removed nodes.
     RemoveNodes(BTreeSet<u64>),
+    /// Exchanges the roles of the sites, after the votes have moved.
+    FinishSwitch,
+    /// Ends a switch of sites that has moved no vote.
+    CancelSwitch,
 }
 
 /// The next step towards the directory; `None` if there is none.
@@ -61,6 +74,9 @@ fn next_step(
     }
     if let Some(new) = directory.members.iter().find(|m| !present.nodes.contains(&m.raft_id)) {
         return Some(Step::AddLearner(new.raft_id));
+    }
+    if directory.sites.is_switching() {
+        return next_switch_step(directory, present);
     }
     let shall_vote = |id: &u64| directory.member(*id).is_some_and(|m| m.voter);
     let promoted: BTreeSet<u64> =
@@ -89,6 +105,18 @@ fn next_step(
     (!removed.is_empty()).then_some(Step::RemoveNodes(removed))
 }
 
+/// The next step of a switch of sites. All members of the standby site get their votes, or none does.
+fn next_switch_step(directory: &Directory, present: &RaftMembership) -> Option<Step> {
+    let standby = directory.sites.standby_members();
+    if !present.voters.iter().any(|id| directory.sites.is_active(*id)) {
+        Some(Step::FinishSwitch)
+    } else if !standby.is_empty() && standby.is_subset(&present.ready) {
+        Some(Step::SetVoters(standby))
+    } else {
+        present.is_switch_overdue.then_some(Step::CancelSwitch)
+    }
+}
+
 /// Whether the node of the voter `old` has joined again and its new Raft id has no vote yet.
 /// Members in `promoted` are about to get one.
 fn awaits_successor(
@@ -110,20 +138,33 @@ fn awaits_successor(
 pub(crate) struct MembershipReconciler {
     /// Read-only view of the cluster.
     pub view: ClusterView,
+    /// Ends a switch of sites.
+    pub directory: Arc<DirectoryWriter>,
+    /// Moves the leadership to the active site.
+    pub transfers: Arc<LeadershipTransfers>,
 }
 
 impl MembershipReconciler {
     /// Checks the membership every 50 ms until replication stops.
     pub(crate) async fn run(self) {
         let mut ready_since: BTreeMap<u64, Instant> = BTreeMap::new();
+        // When this leader first saw the present switch of sites, and its last index at that time.
+        let mut switch: Option<(Instant, u64)> = None;
         loop {
             tokio::time::sleep(INTERVAL).await;
-            let directory = self.view.directory.current();
-            if !self.view.is_unsealed_leader() || directory.members.is_empty() {
+            // In this order, because a new leader has the newest directory only once it serves.
+            let (leads, directory) = (self.view.is_unsealed_leader(), self.view.directory.current());
+            switch = (leads && directory.sites.is_switching())
+                .then(|| switch.unwrap_or_else(|| (Instant::now(), self.view.progress().last_index())));
+            if !leads || directory.members.is_empty() {
                 ready_since.clear();
                 continue;
             }
-            let present = self.present();
+            let mut present = self.present();
+            if let Some((since, index)) = switch {
+                present.ready = self.ready_to_take_over(&directory, index);
+                present.is_switch_overdue = since.elapsed() >= self.view.timeouts.stall();
+            }
             ready_since.retain(|id, _| present.ready.contains(id));
             for id in &present.ready {
                 ready_since.entry(*id).or_insert_with(Instant::now);
@@ -133,9 +174,32 @@ impl MembershipReconciler {
                 may_promote(voters, promoted, &ready_since, stabilization)
             });
             if let Some(step) = step {
+                switch = switch.filter(|_| !matches!(step, Step::FinishSwitch | Step::CancelSwitch));
                 self.execute(&directory, step).await;
+            } else if !present.voters.contains(&self.view.local_node.raft_id) {
+                // openraft lets a leader go on after it has lost its vote.
+                self.transfers.transfer(self.view.timeouts.answer()).await;
             }
         }
+    }
+
+    /// Returns the members of the standby site that are healthy and have the log up to `index`.
+    fn ready_to_take_over(&self, directory: &Directory, index: u64) -> BTreeSet<u64> {
+        let (mut members, progress) = (directory.sites.standby_members(), self.view.progress());
+        members.retain(|id| progress.last_log_id(*id).is_some_and(|last| last.index >= index));
+        members.retain(|id| obstacle(&self.view, *id).is_none());
+        members
+    }
+
+    async fn end_switch(&self, votes_have_moved: bool) {
+        if let Err(error) =
+            self.directory.change(|directory| Ok(directory.end_switch(votes_have_moved))).await
+        {
+            return tracing::debug!(%error, "the switch of sites was not ended yet");
+        }
+        let result = if votes_have_moved { "finished" } else { "cancelled" };
+        metrics::counter!("keystead_site_switches_total", "result" => result).increment(1);
+        tracing::info!(result, "a switch of sites has ended");
     }
 
     fn present(&self) -> RaftMembership {
@@ -157,15 +221,19 @@ impl MembershipReconciler {
             is_joint: membership.get_joint_config().len() > 1,
             names: membership.nodes().map(|(id, node)| (*id, node.node_id.clone())).collect(),
             ready,
+            is_switch_overdue: false,
         }
     }
 
     async fn execute(&self, directory: &Directory, step: Step) {
         let raft = &self.view.raft;
         let result = match &step {
+            Step::FinishSwitch => return self.end_switch(true).await,
+            Step::CancelSwitch => return self.end_switch(false).await,
             Step::FinishJoint => {
                 let no_change = ChangeMembers::AddVoterIds(BTreeSet::new());
-                raft.change_membership(no_change, false).await.map(drop)
+                // Former voters remain learners. Removed ones leave with a later step.
+                raft.change_membership(no_change, true).await.map(drop)
             }
             Step::AddLearner(id) => {
                 let node_id = directory.member(*id).map(|m| m.node_id.clone()).unwrap_or_default();
@@ -198,6 +266,7 @@ fn describe(directory: &Directory, step: &Step) -> String {
         |ids: &BTreeSet<u64>| ids.iter().map(|id| directory.node_id_of(*id)).collect::<Vec<_>>().join(", ");
     match step {
         Step::FinishJoint => "joint change finished".into(),
+        Step::FinishSwitch | Step::CancelSwitch => "switch of sites ended".into(),
         Step::AddLearner(id) => format!("{} added as a learner", directory.node_id_of(*id)),
         Step::SetVoters(ids) => format!("voters are {}", names(ids)),
         Step::RemoveNodes(ids) => format!("{} removed", names(ids)),
@@ -224,7 +293,7 @@ fn may_promote(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::membership::directory::DirectoryMember;
+    use crate::membership::{directory::DirectoryMember, sites::tests::two_sites};
 
     fn directory(members: &[(u64, &str)]) -> Directory {
         let members = members
@@ -251,6 +320,7 @@ mod tests {
             names: nodes.iter().map(|id| (*id, format!("n{}", id % 10))).collect(),
             nodes,
             is_joint: false,
+            is_switch_overdue: false,
             ready: ready.iter().copied().collect(),
         }
     }
@@ -306,6 +376,38 @@ mod tests {
     fn removed_member_loses_its_vote_at_once() {
         let step = next_step(&directory(&[(1, "n1"), (2, "n2")]), &present(&[1, 2, 3], &[], &[]), always);
         assert_eq!(step, Some(Step::SetVoters(BTreeSet::from([1, 2]))));
+    }
+
+    #[test]
+    fn standby_site_gets_no_vote_by_itself() {
+        assert_eq!(next_step(&two_sites(false), &present(&[1, 2, 3], &[4, 5, 6], &[4, 5, 6]), always), None);
+    }
+
+    #[test]
+    fn switch_moves_all_votes_or_none() {
+        let step = |ready: &[u64], is_switch_overdue| {
+            let present = RaftMembership { is_switch_overdue, ..present(&[1, 2, 3], &[4, 5, 6], ready) };
+            next_step(&two_sites(true), &present, always)
+        };
+        for ready in [&[][..], &[4], &[4, 5]] {
+            assert_eq!((step(ready, false), step(ready, true)), (None, Some(Step::CancelSwitch)));
+        }
+        assert_eq!(step(&[4, 5, 6], false), Some(Step::SetVoters(BTreeSet::from([4, 5, 6]))));
+    }
+
+    #[test]
+    fn switch_that_has_moved_votes_is_never_cancelled() {
+        let mut directory = two_sites(true);
+        let joint = RaftMembership {
+            is_joint: true,
+            is_switch_overdue: true,
+            ..present(&[1, 2, 3, 4, 5, 6], &[], &[])
+        };
+        assert_eq!(next_step(&directory, &joint, always), Some(Step::FinishJoint));
+        let moved = RaftMembership { is_switch_overdue: true, ..present(&[4, 5, 6], &[1, 2, 3], &[1, 2, 3]) };
+        assert_eq!(next_step(&directory, &moved, always), Some(Step::FinishSwitch));
+        directory.end_switch(true);
+        assert_eq!(next_step(&directory, &moved, always), None);
     }
 
     #[test]

@@ -73,6 +73,8 @@ pub enum Method {
     CheckRestartReadiness = 18,
     /// Requests the Raft ids of the voters to which a member can send large messages.
     TestLinks = 19,
+    /// Tells the leader the site of the caller. It needs feature level 5.
+    ReportSite = 20,
 }
 
 impl Method {
@@ -98,6 +100,7 @@ impl Method {
             17 => Self::OfferKey,
             18 => Self::CheckRestartReadiness,
             19 => Self::TestLinks,
+            20 => Self::ReportSite,
             _ => return None,
         })
     }
@@ -113,6 +116,7 @@ impl Method {
                 | Self::Certify
                 | Self::CheckRestartReadiness
                 | Self::TestLinks
+                | Self::ReportSite
         )
     }
 }

@@ -67,6 +67,8 @@ pub(crate) struct LocalNode {
     pub boot_id: u64,
     /// Configured name of the node.
     pub node_id: String,
+    /// Configured site of the node.
+    pub site: Option<String>,
     /// Id of the cluster.
     pub cluster_id: [u8; 16],
     /// Epoch of the cluster.

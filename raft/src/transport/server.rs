@@ -52,6 +52,7 @@ use crate::{
         root_key_transport::OfferedKeys,
     },
     leadership::{monitor::LeaderContact, node_status::NodeStatus, read_index::ReadIndex},
+    membership::site_changes::SiteChanges,
     state::{snapshot_receiver::SnapshotReceiver, verification},
     types::{RaftEntry, TypeConfig},
 };
@@ -105,6 +106,8 @@ pub(crate) struct Server {
     pub forwarded_memory_kib: Arc<Semaphore>,
     /// Receives snapshots.
     pub snapshots: SnapshotReceiver,
+    /// Stores the sites that members report.
+    pub sites: Arc<SiteChanges>,
 }
 
 /// An authenticated peer on one connection.
@@ -462,6 +465,9 @@ impl Server {
                 }
             }
             Method::TestLinks => Ok(links::encode(&links::test(&self.view, &self.pool).await)),
+            Method::ReportSite => {
+                self.sites.record_site(sender, &String::from_utf8_lossy(&body)).await.map(|()| Bytes::new())
+            }
             Method::Vote => self.vote(body, false).await,
             Method::PreVote => self.vote(body, true).await,
             Method::TransferLeader => self.transfer_leader(body).await,

@@ -133,6 +133,7 @@ impl ClusterPage<'_> {
         };
         let waiting = self.cluster.waiting.iter();
         warnings.extend(waiting.map(|address| format!("The new node {address} waits to join. {remedy}")));
+        warnings.extend(self.cluster.sites.as_ref().and_then(|sites| sites.warning()));
         // The warnings above already name each node that does not answer.
         let silent = self.cluster.nodes.iter().filter(|node| node.state == SealState::Unreachable);
         let repeated: Vec<_> = silent.map(|node| format!("{} has not answered", node.node_id)).collect();

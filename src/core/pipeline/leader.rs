@@ -174,6 +174,7 @@ async fn run_transaction(
         let locks = core.record_locks.lock_set(txn.read_records(), txn.read_folders(), txn.written_records());
         let must_wait = needs_log_entry(call, &txn) && !ticket.lock_or_enqueue(&locks);
         context.audit.wait_written().await?;
+        let has_new_key = txn.has_new_key;
         if must_wait {
             drop((txn, result));
             metrics::counter!("keystead_core_lock_waits_total").increment(1);
@@ -193,7 +194,8 @@ async fn run_transaction(
                 }
             }
         } else if let Some(outcome) = commit(call, txn, result, replica).await? {
-            return Ok(outcome);
+            drop((ticket, turn, token_turn, permit, prepared, unsealed));
+            return Ok(if has_new_key { confirm_new_key(outcome, replica).await } else { outcome });
         } else {
             // A record changed before it was locked, or by a restore, which takes no locks.
             metrics::counter!("keystead_core_conflicts_total").increment(1);
@@ -207,6 +209,21 @@ async fn run_transaction(
     }
     tracing::error!(route = call.route.path, "a request kept conflicting although it held its locks");
     Err(ApiError::Busy("too many conflicting writes; try again".to_owned()))
+}
+
+/// Waits briefly until the standby site has a new key, and otherwise adds a warning to the response.
+///
+/// A client can repeat a write that was lost with the active site, but cannot get a lost key back.
+async fn confirm_new_key(outcome: LeaderOutcome, replica: &dyn Consensus) -> LeaderOutcome {
+    let LeaderOutcome::Answered(Ok(mut body)) = outcome else { return outcome };
+    if let Err(site) = replica.wait_for_standby_site().await {
+        tracing::warn!(site, "the standby site has not confirmed a new key");
+        body = body.with_warnings(vec![format!(
+            "The standby site {site} has not confirmed this key. Until it has caught up, the loss of the active \
+             site also loses the key. See `keystead operator raft site list`."
+        )]);
+    }
+    LeaderOutcome::Answered(Ok(body))
 }
 
 /// Does the slow work of a request. `None` if it had to wait for a lock, so the request must run again first.

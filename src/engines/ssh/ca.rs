@@ -80,6 +80,7 @@ pub fn write(request: &EngineRequest<'_>, fields: CaFields, view: &mut MountView
     })?;
     let (ca, mount) = (view.prepared::<StoredCa>()?, request.mount.path.clone());
     view.put(PATH, &ca)?;
+    view.mark_new_key();
     view.after_commit(move || tracing::info!(mount, "stored the key of an SSH CA"));
     Ok(ResponseBody::data(object([("public_key", ca.public_key.into())])))
 }

@@ -136,6 +136,7 @@ pub fn put_versions(
     versions: impl IntoIterator<Item = (u32, StoredVersion)>,
     view: &mut MountView,
 ) -> Result<(), ApiError> {
+    view.mark_new_key();
     let id = format_id(&key.id);
     let mut pages = BTreeMap::<String, StoredPage>::new();
     for (number, version) in versions {

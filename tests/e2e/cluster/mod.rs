@@ -11,4 +11,6 @@ mod linearizable;
 mod membership;
 mod network;
 mod restart;
+mod sites;
+mod two_sites;
 mod without_quorum;

@@ -27,6 +27,12 @@ pub fn three_nodes() -> Builder {
     Builder::new(BINARY, 3)
 }
 
+/// Returns the builder of a cluster with three nodes for each of two sites.
+pub fn six_nodes() -> Builder {
+    wait_for_turn();
+    Builder::new(BINARY, 6)
+}
+
 /// Builder for a single node with the default configuration.
 pub fn one_node() -> Builder {
     wait_for_turn();
@@ -34,10 +40,11 @@ pub fn one_node() -> Builder {
 }
 
 /// Modules whose tests measure time or memory. `.config/nextest.toml` has the same list.
-const MEASURING: [&str; 6] = [
+const MEASURING: [&str; 7] = [
     "cluster::failover",
     "cluster::guards",
     "cluster::leadership",
+    "cluster::two_sites",
     "security::floods",
     "security::memory",
     "storage::durability",

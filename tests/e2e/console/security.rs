@@ -18,7 +18,9 @@ async fn the_console_is_off_by_default() {
 
 #[tokio::test]
 async fn a_session_works_on_every_node_but_not_for_the_api() {
-    let cluster = with_console(three_nodes()).ready().await.unwrap();
+    let in_sites =
+        three_nodes().configure(|at, config| config.storage_lines.push(format!("site = \"s{at}\"")));
+    let cluster = with_console(in_sites).ready().await.unwrap();
     let token = &cluster.keys().root_token;
     let login = Browser::at(cluster.at(0)).post("/ui/login", &[("method", "token"), ("token", token)]).await;
     let cookie = login.header("set-cookie").unwrap();
@@ -33,6 +35,7 @@ async fn a_session_works_on_every_node_but_not_for_the_api() {
         assert_eq!(page.header("cache-control"), Some("no-store"));
         assert!(page.header("content-security-policy").unwrap().contains("frame-ancestors 'none'"));
     }
+    wait_for_page(&browser, "/ui/cluster", "the cluster survives its loss").await;
     assert_eq!(browser.get("/ui/assets/unknown").await.header("cache-control"), Some("no-store"));
     assert_eq!(browser.get("/v1/auth/token/lookup-self").await.status, 403);
 

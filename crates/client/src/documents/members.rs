@@ -29,12 +29,65 @@ pub struct RaftServer {
     pub leader: bool,
     pub voter: bool,
     pub protocol_version: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub site: Option<String>,
     /// Time since its last response; `None` while it responds.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub silent_for: Option<String>,
     /// `None` for the node that answers, and for one that does not respond.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub round_trip: Option<String>,
+}
+
+/// The data of `sys/storage/raft/sites`.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ClusterSites {
+    /// This name and the next are empty if the cluster has no standby site.
+    pub active: String,
+    pub standby: String,
+    pub switching: bool,
+    /// Reasons why the standby site could not take over now.
+    pub switch_obstacles: Vec<String>,
+    pub sites: Vec<ClusterSite>,
+}
+
+impl ClusterSites {
+    /// Returns a sentence about a standby site that is taking over, or that cannot.
+    pub fn warning(&self) -> Option<String> {
+        let (standby, obstacles) = (&self.standby, self.switch_obstacles.join("; "));
+        if self.switching {
+            return Some(format!("A switch to site {standby} is in progress."));
+        }
+        (!obstacles.is_empty())
+            .then(|| format!("A switch to site {standby} is not possible now: {obstacles}."))
+    }
+}
+
+/// A site in `sys/storage/raft/sites`.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ClusterSite {
+    pub name: String,
+    /// `active`, `standby` or empty.
+    pub role: String,
+    /// The node ids of its members.
+    pub nodes: Vec<String>,
+    pub voters: usize,
+    pub healthy: usize,
+    /// Whether the cluster would keep serving without this site, and without an operator.
+    pub survives_loss: bool,
+    /// Only the standby site has a lag: that of its member with the newest log.
+    pub lag_entries: Option<u64>,
+    pub lag_seconds: Option<f64>,
+}
+
+impl ClusterSite {
+    /// Returns the lag as a text, such as `12 entries, 0.1 s`.
+    pub fn lag(&self) -> Option<String> {
+        let (entries, seconds) = (self.lag_entries?, self.lag_seconds?);
+        Some(format!("{entries} {}, {seconds:.1} s", if entries == 1 { "entry" } else { "entries" }))
+    }
 }
 
 /// The data of `sys/ha-status`.
@@ -76,6 +129,9 @@ pub struct ClusterNodes {
     pub nodes: Vec<ClusterNode>,
     /// The API addresses of new nodes that wait to join.
     pub waiting: Vec<String>,
+    /// `None` if no member names a site.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub sites: Option<ClusterSites>,
 }
 
 /// A member in `sys/ha/nodes`.

@@ -18,7 +18,7 @@ mod verify_share;
 use serde_json::{Value, json};
 use zeroize::Zeroizing;
 
-use self::raft::{autopilot, cluster_keys, rebuild, recover, restore, snapshot};
+use self::raft::{autopilot, cluster_keys, rebuild, recover, restore, sites, snapshot};
 use crate::cli::{Command, Error, Invocation, NoFlags, Outcome, RequestError, WithFlags, ui::wrap};
 
 /// Definitions of `operator` and its subcommands.
@@ -199,7 +199,9 @@ pub const COMMANDS: &[Command] = &[
                 \x20   disk-full         the disk of the leader fills up (needs root)\n\
                 \x20   hsm-loss          the HSM is gone while a node restarts (needs SoftHSM)\n\
                 \x20   restore           all disks are lost, and a snapshot is restored\n\
-                \x20   all               all of them, in about two minutes\n\
+                \x20   site-switch       the voters move to the standby site and back (six nodes)\n\
+                \x20   site-loss         the active site is lost, and the standby site is promoted (six nodes)\n\
+                \x20   all               all of them, in about three minutes\n\
                 \x20   history           prints the results of earlier runs",
         run: Some(&WithFlags(drill::run)),
         ..Command::DEFAULT
@@ -267,6 +269,36 @@ pub const COMMANDS: &[Command] = &[
         about: "Makes a voter a non-voter, which still replicates all data. ID is its node ID. The leader \
                 first transfers leadership.",
         run: Some(&NoFlags(raft::demote)),
+        ..Command::DEFAULT
+    },
+    Command {
+        name: "operator raft site",
+        synopsis: "Shows the sites, and switches to a standby site",
+        about: "Manages a cluster whose nodes run in several data centres or zones.",
+        ..Command::DEFAULT
+    },
+    Command {
+        name: "operator raft site list",
+        synopsis: "Shows the sites",
+        about: "Shows the sites, whether the cluster survives the loss of each, and the lag of the standby site.",
+        run: Some(&NoFlags(sites::list)),
+        ..Command::DEFAULT
+    },
+    Command {
+        name: "operator raft site configure",
+        synopsis: "Names the active and the standby site",
+        about: "Names the active and the standby site. From then on, only the members of the active site vote. \
+                The nodes of the standby site may join later.",
+        run: Some(&WithFlags(sites::configure)),
+        ..Command::DEFAULT
+    },
+    Command {
+        name: "operator raft site switch",
+        synopsis: "Moves the votes to the standby site",
+        arguments: "[options] SITE",
+        about: "Makes the standby site SITE active, and the active site the standby site. No write is lost. Both \
+                sites must run, and all nodes of SITE must be unsealed and have caught up.",
+        run: Some(&WithFlags(sites::switch)),
         ..Command::DEFAULT
     },
     Command {
@@ -377,7 +409,8 @@ pub const COMMANDS: &[Command] = &[
         name: "operator raft recover",
         synopsis: "Recovers a cluster that lost its quorum",
         about: "Makes one surviving node the only voter of a new cluster, after a majority of the voters was \
-                lost permanently. Stop the server first. Data, unseal keys and tokens are kept. The other \
+                lost permanently. Stop the server first. Data, unseal keys and tokens are kept, but one-time \
+                credentials are revoked. The command shows the time after which writes may be lost. The other \
                 nodes delete their data (\"operator raft rebuild\") and join again.\n\nIf several nodes \
                 survived, collect the state of each with -inspect -out and compare them with -from on one of \
                 them. The command shows which node has the newest data. Recover that one.\n\n    $ {program} \

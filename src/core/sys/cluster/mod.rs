@@ -4,5 +4,7 @@ pub mod cluster_tls_keys;
 pub mod members;
 pub mod nodes;
 pub mod reads_without_quorum;
+pub mod recovery;
+pub mod sites;
 pub mod snapshot_auto;
 pub mod snapshots;

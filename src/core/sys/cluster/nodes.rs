@@ -81,7 +81,8 @@ async fn nodes(call: NodeCall<'_>, asked: NodeFields) -> HandlerResult {
     let voters: Vec<_> = members.iter().filter(|member| member.voter).map(|member| member.problem).collect();
     let (failure_tolerance, nodes) =
         (failure_tolerance(&voters), members.into_iter().map(detailed).collect());
-    Ok(ResponseBody::data(to_map(&ClusterNodes { failure_tolerance, nodes, waiting })))
+    let sites = Some(super::sites::document(call.core.node.sites()?)).filter(|all| !all.sites.is_empty());
+    Ok(ResponseBody::data(to_map(&ClusterNodes { failure_tolerance, nodes, waiting, sites })))
 }
 
 async fn members_and_waiting_nodes(call: NodeCall<'_>) -> Result<(Vec<MemberState>, Vec<String>), ApiError> {

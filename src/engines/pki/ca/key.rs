@@ -90,6 +90,7 @@ impl Key {
                 catalog.default_key.clone_from(&id);
             }
         })?;
+        view.mark_new_key();
         view.after_commit(move || tracing::info!(mount, id, label, "a CA key was added"));
         Ok((key, true))
     }

@@ -5,6 +5,7 @@ pub(super) mod cluster_keys;
 pub(super) mod rebuild;
 pub(super) mod recover;
 pub(super) mod restore;
+pub(super) mod sites;
 pub mod snapshot;
 
 use std::collections::BTreeSet;
@@ -42,19 +43,38 @@ pub fn list_peers(invocation: &mut Invocation<'_, '_>) -> Outcome {
         return secret.print(ui, format);
     }
     let RaftConfiguration { config } = response::read(&response::data_of(Some(secret)))?;
+    let sites = has_sites(&config.servers).then(|| sites::summary(&session)).flatten();
     ui.output(&peers_table(config.servers));
+    if let Some(sites) = sites {
+        ui.output(&format!("\n{sites}"));
+    }
     Ok(())
 }
 
+fn has_sites(servers: &[RaftServer]) -> bool {
+    servers.iter().any(|server| server.site.is_some())
+}
+
 fn peers_table(servers: Vec<RaftServer>) -> String {
+    let has_sites = has_sites(&servers);
     let row = |server: RaftServer| {
         let state = if server.leader { "leader" } else { "follower" };
         let answers =
             server.silent_for.map_or_else(|| "yes".to_owned(), |silent| format!("no, for {silent}"));
         let round_trip = server.round_trip.unwrap_or_else(|| "n/a".to_owned());
-        vec![server.node_id, server.address, state.to_owned(), server.voter.to_string(), answers, round_trip]
+        let mut row = vec![
+            server.node_id,
+            server.address,
+            state.to_owned(),
+            server.voter.to_string(),
+            answers,
+            round_trip,
+        ];
+        row.extend(has_sites.then(|| server.site.unwrap_or_else(|| "n/a".to_owned())));
+        row
     };
-    let header = ["Node", "Address", "State", "Voter", "Answers", "Round Trip"];
+    let mut header = vec!["Node", "Address", "State", "Voter", "Answers", "Round Trip"];
+    header.extend(has_sites.then_some("Site"));
     output::table(&header, &servers.into_iter().map(row).collect::<Vec<_>>())
 }
 
@@ -205,7 +225,7 @@ pub fn join(invocation: &mut Invocation<'_, '_>, flags: &JoinFlags) -> Outcome {
         leader_tls_servername: String::new(),
         retry: flags.retry,
         non_voter: flags.non_voter,
-        auto_join,
+        auto_join: SecretString::new(auto_join),
         auto_join_scheme: flags.auto_join_scheme.clone(),
         auto_join_port: flags.auto_join_port,
     });
