@@ -290,6 +290,15 @@ spec:
                   app.kubernetes.io/name: keystead
                   app.kubernetes.io/instance: keystead
                   component: server
+      topologySpreadConstraints:
+        - topologyKey: topology.kubernetes.io/zone
+          maxSkew: 1
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels:
+              app.kubernetes.io/name: keystead
+              app.kubernetes.io/instance: keystead
+              component: server
       securityContext:
         runAsNonRoot: true
         runAsUser: 100
@@ -317,6 +326,8 @@ spec:
             - { name: POD_IP, valueFrom: { fieldRef: { fieldPath: status.podIP } } }
             - { name: VAULT_K8S_NAMESPACE, valueFrom: { fieldRef: { fieldPath: metadata.namespace } } }
             - { name: VAULT_K8S_POD_NAME, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
+            # Without this label on the pod, the node names no site.
+            - { name: VAULT_RAFT_SITE, valueFrom: { fieldRef: { fieldPath: "metadata.labels['topology.kubernetes.io/zone']" } } }
             - { name: "VAULT_ADDR", value: "https://127.0.0.1:8200" }
             - { name: "VAULT_API_ADDR", value: "https://$(HOSTNAME).keystead-internal.keystead.svc:8200" }
             - { name: "VAULT_CACERT", value: "/etc/keystead/ca.crt" }

@@ -99,7 +99,7 @@ server:
 
   # Environment variables, for example of the seal (docs/hsm.md, docs/operations/auto-unseal.md).
   extraEnvironmentVars: {}
-    # VAULT_SEAL_TYPE: awskms
+    # VAULT_SEAL_TYPE: awskms    # or azurekeyvault, gcpckms, static, transit, pkcs11
     # VAULT_AWSKMS_SEAL_KEY_ID: alias/keystead
   extraSecretEnvironmentVars: []
     # - { envName: VAULT_HSM_PIN, secretName: hsm, secretKey: pin }
@@ -167,7 +167,13 @@ server:
         - topologyKey: kubernetes.io/hostname
           labelSelector:
             matchLabels: {{- include "keystead.labels" . | nindent 10 }}
-  topologySpreadConstraints: []
+  # Spreads the pods over zones where possible. DoNotSchedule would enforce it.
+  topologySpreadConstraints: |
+    - topologyKey: topology.kubernetes.io/zone
+      maxSkew: 1
+      whenUnsatisfiable: ScheduleAnyway
+      labelSelector:
+        matchLabels: {{- include "keystead.labels" . | nindent 6 }}
   tolerations: []
   nodeSelector: null
   priorityClassName: ""
@@ -184,6 +190,8 @@ server:
     name: "" # default: the name of the objects
     annotations: null
       # eks.amazonaws.com/role-arn: ...    # a role that may use a key in AWS KMS
+      # iam.gke.io/gcp-service-account: ...
+      # azure.workload.identity/client-id: ...    # with azure.workload.identity/use: "true" in server.extraLabels
     extraLabels: null
     # A Secret with a token of the account that does not expire.
     createSecret: false

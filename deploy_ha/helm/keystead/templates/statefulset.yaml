@@ -108,6 +108,10 @@ spec:
             {{- range $variable, $field := dict "HOSTNAME" "metadata.name" "HOST_IP" "status.hostIP" "POD_IP" "status.podIP" "VAULT_K8S_POD_NAME" "metadata.name" "VAULT_K8S_NAMESPACE" "metadata.namespace" }}
             - { name: {{ $variable }}, valueFrom: { fieldRef: { fieldPath: {{ $field }} } } }
             {{- end }}
+            {{- if not (or (regexMatch `\bsite"?\s*[=:]` $settings.code) (hasKey ($server.extraEnvironmentVars | default dict) "VAULT_RAFT_SITE")) }}
+            # Without this label on the pod, the node names no site.
+            - { name: VAULT_RAFT_SITE, valueFrom: { fieldRef: { fieldPath: "metadata.labels['topology.kubernetes.io/zone']" } } }
+            {{- end }}
             {{- range $variable, $value := mergeOverwrite $variables ($server.extraEnvironmentVars | default dict) }}
             - { name: {{ quote $variable }}, value: {{ kindIs "string" $value | ternary $value (toJson $value) | quote }} }
             {{- end }}
