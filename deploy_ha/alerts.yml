@@ -28,6 +28,14 @@ groups:
         expr: keystead_autopilot_failure_tolerance < 1 and on(instance) vault_core_active == 1
         for: 5m
         annotations: { summary: "The next failure of a server stops the cluster. Run: setup-ha.sh raft-status" }
+      - alert: StandbySiteBehind
+        expr: max(keystead_standby_site_lag_seconds and on(instance) vault_core_active == 1) > 10
+        for: 1m
+        annotations: { summary: "The standby site lags or is cut off, so the loss of the active site would lose writes. Run: keystead operator raft site list" }
+      - alert: StandbySiteNotReady
+        expr: max(keystead_standby_site_unavailable and on(instance) vault_core_active == 1) == 1
+        for: 5m
+        annotations: { summary: "A switch to the standby site is not possible. For the reason, run: keystead operator raft site list" }
       - alert: SealFailed
         expr: keystead_seal_healthy == 0
         for: 3m
@@ -53,6 +61,10 @@ groups:
       - alert: LeasesNotRevoked
         expr: max(vault_expire_num_irrevocable_leases) > 0
         annotations: { summary: "Secrets are still valid although their leases have ended. For the reasons, run: keystead read sys/leases type=irrevocable" }
+      - alert: DatabaseRotationFailing
+        expr: max by (mount) (keystead_database_failing_rotations) > 0
+        for: 5m
+        annotations: { summary: "Passwords of {{ $labels.mount }} are not rotated. For the reasons, search the log for: the rotation of a database password failed" }
       - alert: DiskAlmostFull
         expr: keystead_node_disk_low == 1
         annotations: { summary: "Free space on {{ $labels.instance }}, or enlarge its disk." }

@@ -182,6 +182,38 @@ tests:
         exp_alerts:
           - exp_annotations: { summary: "Secrets are still valid although their leases have ended. For the reasons, run: keystead read sys/leases type=irrevocable" }
 
+  # A rotation that keeps failing.
+  - interval: 1m
+    input_series:
+      - { series: 'keystead_database_failing_rotations{instance="a",mount="database/"}', values: 0 1x9 }
+    alert_rule_test:
+      - { eval_time: 4m, alertname: DatabaseRotationFailing }
+      - eval_time: 7m
+        alertname: DatabaseRotationFailing
+        exp_alerts:
+          - exp_labels: { mount: database/ }
+            exp_annotations: { summary: "Passwords of database/ are not rotated. For the reasons, search the log for: the rotation of a database password failed" }
+
+  # A standby site that is cut off. The former leader b keeps its last values.
+  - interval: 1m
+    input_series:
+      - { series: 'vault_core_active{instance="a"}', values: 1x20 }
+      - { series: 'vault_core_active{instance="b"}', values: 0x20 }
+      - { series: 'keystead_standby_site_lag_seconds{instance="a"}', values: 0x9 60+60x10 }
+      - { series: 'keystead_standby_site_lag_seconds{instance="b"}', values: 99x20 }
+      - { series: 'keystead_standby_site_unavailable{instance="a"}', values: 0x9 1x10 }
+    alert_rule_test:
+      - { eval_time: 9m, alertname: StandbySiteBehind }
+      - eval_time: 11m
+        alertname: StandbySiteBehind
+        exp_alerts:
+          - exp_annotations: { summary: "The standby site lags or is cut off, so the loss of the active site would lose writes. Run: keystead operator raft site list" }
+      - { eval_time: 14m, alertname: StandbySiteNotReady }
+      - eval_time: 15m
+        alertname: StandbySiteNotReady
+        exp_alerts:
+          - exp_annotations: { summary: "A switch to the standby site is not possible. For the reason, run: keystead operator raft site list" }
+
   # Leaders without a schedule.
   - interval: 1m
     input_series:
