@@ -9,7 +9,7 @@ use std::{
 /// The modules of each layer, from the lowest to the highest. A module may import modules of its
 /// own layer and of lower ones.
 const LAYERS: &[&[&str]] = &[
-    &["secret", "barrier", "seal", "config", "telemetry"],
+    &["secret", "barrier", "seal", "cloud", "config", "telemetry"],
     &["logical"],
     &["state"],
     &["token", "identity", "policy", "lease", "quota", "backup"],

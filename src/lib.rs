@@ -20,6 +20,7 @@ mod auth;
 mod backup;
 pub mod barrier;
 pub mod cli;
+mod cloud;
 pub mod config;
 pub mod core;
 mod engines;

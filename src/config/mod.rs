@@ -39,6 +39,7 @@ mod value;
 use std::path::PathBuf;
 
 pub use address::allow_list::AllowList;
+pub use address::auto_join::{AddressType, AutoJoin, InstanceQuery, PodQuery, Provider};
 pub use address::{IpRange, ListenAddress, api_url, cluster_url};
 pub use environment::apply_env;
 pub use error::{ConfigError, ConfigWarning};
@@ -48,9 +49,12 @@ pub use listener::{
     XForwardedFor,
 };
 pub use listener_api::{DEFAULT_TRANSIT_MOUNT, KesListenerConfig, ListenerApi};
+pub use seal::azure::{AzureCredentials, AzureKeyVaultConfig, AzureProof, ManagedIdentity};
+pub use seal::google::{GoogleCredentials, GoogleKmsConfig};
 pub use seal::key_hsm::KeyHsmConfig;
 pub use seal::key_service::{AwsCredentials, AwsKmsConfig, TransitConfig};
 pub use seal::secret_source::SecretSource;
+pub use seal::static_key::{StaticKey, StaticSealConfig};
 pub use seal::{
     DEFAULT_KEY_LABEL, DEFAULT_SEAL_TIMEOUT, DISABLED_SUFFIX, FileSealConfig, OaepHash, Pkcs11Config,
     SealStanza, SealStanzaKind, WrapMechanism, pkcs11_from_env,
@@ -89,7 +93,7 @@ pub fn load(paths: &[PathBuf]) -> Result<ServerConfig, ConfigError> {
 /// For `seal "pkcs11"`, the variables are `KEYSTEAD_HSM_`, `VAULT_HSM_` or `BAO_HSM_` with the name
 /// of the parameter in capitals. With `SEAL_TYPE=pkcs11`, no `seal` block is necessary.
 /// `HSM_LIBRARY` (or `PKCS11_LIBRARY`), `HSM_SLOT` and `HSM_PIN` have the lowest priority.
-/// `seal "awskms"` and `seal "transit"` have the variables of Vault.
+/// The other seals have the variables of Vault and OpenBao.
 ///
 /// `env` returns the value of a variable: `|name| std::env::var(name).ok()`.
 ///
@@ -124,6 +128,9 @@ fn sections_with(key: &str) -> Vec<&'static str> {
         ("key_hsm \"pkcs11\"", seal::key_hsm::KEYS),
         ("seal \"awskms\"", seal::key_service::AWS_KMS_KEYS),
         ("seal \"transit\"", seal::key_service::TRANSIT_KEYS),
+        ("seal \"azurekeyvault\"", seal::azure::KEYS),
+        ("seal \"gcpckms\"", seal::google::KEYS),
+        ("seal \"static\"", seal::static_key::KEYS),
     ];
     let holds = |keys: section::Keys| keys.iter().any(|(name, _)| *name == key);
     tables.into_iter().filter(|(_, keys)| holds(keys)).map(|(name, _)| name).collect()

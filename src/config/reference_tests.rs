@@ -29,6 +29,8 @@ fn blocks() -> Vec<(&'static str, Vec<Keys>, String)> {
     let block = |name, tables: &[Keys], lines| (name, tables.to_vec(), file(name, &format!("{lines}\n@")));
     let join = format!("{PATH}\nretry_join {{\nleader_api_addr = \"https://n2:8200\"\n@\n}}");
     let metrics = format!("{TLS}\ntelemetry {{\n@\n}}");
+    let google = "project = \"a\"\nregion = \"b\"\nkey_ring = \"c\"\ncrypto_key = \"d\"";
+    let static_key = "current_key_id = \"a\"\ncurrent_key = \"file:///nosuch\"";
     let transit = "address = \"https://other:8200\"\nkey_name = \"a\"";
     vec![
         ("Top level", vec![server::KEYS], format!("{STORAGE}{LISTENER}@\n")),
@@ -44,6 +46,9 @@ fn blocks() -> Vec<(&'static str, Vec<Keys>, String)> {
         ("All seal blocks", vec![seal::COMMON_KEYS], file("seal \"shamir\"", "@")),
         block("seal \"pkcs11\"", &[seal::PKCS11_KEYS], HSM),
         block("seal \"awskms\"", &[seal::key_service::AWS_KMS_KEYS], "kms_key_id = \"a\""),
+        block("seal \"azurekeyvault\"", &[seal::azure::KEYS], "vault_name = \"a\"\nkey_name = \"b\""),
+        block("seal \"gcpckms\"", &[seal::google::KEYS], google),
+        block("seal \"static\"", &[seal::static_key::KEYS], static_key),
         block("seal \"transit\"", &[seal::key_service::TRANSIT_KEYS], transit),
         block("seal \"file\"", &[seal::FILE_KEYS], PATH),
         block("key_hsm \"pkcs11\"", &[seal::key_hsm::KEYS], HSM),

@@ -489,8 +489,9 @@ pub struct JoinRequest {
     pub retry: bool,
     /// Whether to join as a non-voter.
     pub non_voter: bool,
-    /// How Vault discovers a member. It is not supported: set leader_api_addr.
-    pub auto_join: String,
+    /// Query for a member, in place of leader_api_addr: provider=aws or provider=k8s, and its keys.
+    #[serde(serialize_with = "crate::logical::serialize_exposed")]
+    pub auto_join: SecretString,
     /// URL scheme of the addresses that auto_join finds.
     pub auto_join_scheme: String,
     /// Port of the addresses that auto_join finds.

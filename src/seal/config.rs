@@ -38,6 +38,12 @@ pub enum SealKind {
     AwsKms,
     /// A key in the transit secrets engine of another vault encrypts the KEK.
     Transit,
+    /// A key in Azure Key Vault encrypts the KEK.
+    AzureKeyVault,
+    /// A key in Google Cloud KMS encrypts the KEK.
+    GoogleKms,
+    /// A key from the configuration encrypts the KEK.
+    Static,
 }
 
 impl SealKind {
@@ -50,7 +56,26 @@ impl SealKind {
             Self::File => "file",
             Self::AwsKms => "awskms",
             Self::Transit => "transit",
+            Self::AzureKeyVault => "azurekeyvault",
+            Self::GoogleKms => "gcpckms",
+            Self::Static => "static",
         }
+    }
+
+    /// Checks that all nodes of a cluster at this feature level know the type.
+    /// Other nodes could not read the seal configuration, and so could not unseal with any seal.
+    ///
+    /// # Errors
+    /// A text with the remedy.
+    pub fn check_feature_level(self, cluster_level: u32) -> Result<(), String> {
+        let level = match self {
+            Self::Shamir | Self::Pkcs11 | Self::File | Self::AwsKms | Self::Transit => 0,
+            Self::AzureKeyVault | Self::GoogleKms | Self::Static => 5,
+        };
+        if cluster_level < level {
+            return Err(format!("some nodes run a release without the seal \"{self}\"; upgrade all nodes"));
+        }
+        Ok(())
     }
 
     /// Returns the number of the type, which the MAC covers. It must never be reused.
@@ -61,6 +86,9 @@ impl SealKind {
             Self::File => 3,
             Self::AwsKms => 4,
             Self::Transit => 5,
+            Self::AzureKeyVault => 6,
+            Self::GoogleKms => 7,
+            Self::Static => 8,
         }
     }
 }

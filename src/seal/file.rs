@@ -92,13 +92,7 @@ impl FileSeal {
 
     fn encrypt_now(&self, kek: &Kek, aad: &[u8]) -> Result<SealedKek, SealError> {
         let key = self.key_or_new()?;
-        let nonce: [u8; 12] = random_array();
-        let mut text = Zeroizing::new(*kek.expose());
-        let tag = cipher(&key)
-            .encrypt_inout_detached(&nonce.into(), aad, text.as_mut_slice().into())
-            .expect("32 bytes are below the limit of RFC 8452, 64 GiB");
-        let blob = [&[FORMAT][..], &nonce, &*text, &tag].concat();
-        let sealed = SealedKek { key_id: key_id(&key), blob };
+        let sealed = SealedKek { key_id: key_id(&key), blob: encrypt_blob(&key, kek, aad) };
         match self.decrypt_now(&sealed, aad) {
             Ok(again) if again.ct_eq(kek) => Ok(sealed),
             Ok(_) | Err(_) => Err(SealError::Unavailable(format!(
@@ -109,28 +103,34 @@ impl FileSeal {
     }
 
     fn decrypt_now(&self, sealed: &SealedKek, aad: &[u8]) -> Result<Kek, SealError> {
-        let key = self.key()?;
-        let wrong_key = || {
+        decrypt_blob(&self.key()?, &sealed.blob, aad).ok_or_else(|| {
             SealError::WrongKey(format!("another key than the one in {} wrapped the root key", self.shown()))
-        };
-        let blob: &[u8; BLOB_LEN] = sealed.blob.as_slice().try_into().map_err(|_| wrong_key())?;
-        let (nonce, rest) = blob[1..].split_first_chunk::<12>().expect("the length was checked");
-        let (text, tag) = rest.split_last_chunk::<16>().expect("the length was checked");
-        if blob[0] != FORMAT {
-            return Err(wrong_key());
-        }
-        let mut opened = Ok(());
-        let kek = Kek::filled(|kek| {
-            kek.copy_from_slice(text);
-            opened = cipher(&key).decrypt_inout_detached(
-                &(*nonce).into(),
-                aad,
-                kek.as_mut_slice().into(),
-                tag.into(),
-            );
-        });
-        opened.map(|()| kek).map_err(|_| wrong_key())
+        })
     }
+}
+
+/// Encrypts `kek` with AES-256-GCM-SIV (RFC 8452). The caller wipes the stack.
+pub(super) fn encrypt_blob(key: &Kek, kek: &Kek, aad: &[u8]) -> Vec<u8> {
+    let nonce: [u8; 12] = random_array();
+    let mut text = Zeroizing::new(*kek.expose());
+    let tag = cipher(key)
+        .encrypt_inout_detached(&nonce.into(), aad, text.as_mut_slice().into())
+        .expect("32 bytes are below the limit of RFC 8452, 64 GiB");
+    [&[FORMAT][..], &nonce, &*text, &tag].concat()
+}
+
+/// Reverses [`encrypt_blob`]. `None` if the key, the blob or `aad` differs.
+pub(super) fn decrypt_blob(key: &Kek, blob: &[u8], aad: &[u8]) -> Option<Kek> {
+    let blob: &[u8; BLOB_LEN] = blob.try_into().ok()?;
+    let (nonce, rest) = blob.strip_prefix(&[FORMAT])?.split_first_chunk::<12>()?;
+    let (text, tag) = rest.split_last_chunk::<16>()?;
+    let mut opened = Ok(());
+    let kek = Kek::filled(|kek| {
+        kek.copy_from_slice(text);
+        opened =
+            cipher(key).decrypt_inout_detached(&(*nonce).into(), aad, kek.as_mut_slice().into(), tag.into());
+    });
+    opened.ok().map(|()| kek)
 }
 
 fn cipher(key: &Kek) -> Aes256GcmSiv {

@@ -14,7 +14,7 @@
 //! 1. Implement [`AutoSeal`]. [`FileSeal`] in `file.rs` is the smallest example, [`Pkcs11Seal`] a
 //!    complete one. If the key is in a service on the network, such as a cloud KMS, implement the
 //!    smaller trait `KeyService` in `key_service/`.
-//! 2. Add a [`SealKind`] in `config.rs` and a stanza in `crate::config::seal`.
+//! 2. Add a [`SealKind`] with its feature level in `config.rs`, and a stanza in `crate::config::seal`.
 //! 3. Create the seal from its stanza in `registry.rs`.
 //!
 //! # Guarantees
@@ -49,6 +49,7 @@ mod registry;
 mod rotation;
 mod shamir;
 mod share;
+mod static_key;
 mod wrap;
 
 pub use auto_seal::{AutoSeal, MAX_BLOB_LEN, SealError, SealReport, SealedKek};

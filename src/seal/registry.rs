@@ -3,7 +3,8 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::key_service::{aws_kms_seal, transit_seal};
+use super::key_service::{aws_kms_seal, azure_key_vault_seal, google_kms_seal, transit_seal};
+use super::static_key::StaticSeal;
 use super::{AutoSeal, FileSeal, Pkcs11Seal};
 use crate::config::{SealStanza, SealStanzaKind};
 
@@ -31,6 +32,13 @@ pub fn create_auto_seals(
             SealStanzaKind::File(config) => Some(Arc::new(FileSeal::new(&stanza.name, &config.path))),
             SealStanzaKind::AwsKms(config) => Some(aws_kms_seal(&stanza.name, (**config).clone())),
             SealStanzaKind::Transit(config) => Some(transit_seal(&stanza.name, (**config).clone())),
+            SealStanzaKind::AzureKeyVault(config) => {
+                Some(azure_key_vault_seal(&stanza.name, (**config).clone()))
+            }
+            SealStanzaKind::GoogleKms(config) => Some(google_kms_seal(&stanza.name, (**config).clone())),
+            SealStanzaKind::Static(config) => {
+                Some(Arc::new(StaticSeal { name: stanza.name.clone(), config: (**config).clone() }))
+            }
             SealStanzaKind::Shamir => None,
         }
     };

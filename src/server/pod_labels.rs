@@ -4,12 +4,11 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use http::{HeaderValue, header};
-use keystead_tls::ClientTls;
 use serde_json::{Value, json};
 
 use crate::{
-    client::{Address, Client, ClientConfig, escape_path},
+    client::escape_path,
+    cloud::kubernetes::{SERVICE_ACCOUNT, pod_request},
     config::PodConfig,
     core::{
         VERSION,
@@ -18,13 +17,10 @@ use crate::{
     node::VaultNode,
 };
 
-/// Directory with the files that Kubernetes mounts into a pod.
-const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 /// Time between two checks of the node's state.
 const INTERVAL: Duration = Duration::from_millis(500);
 /// Time between two attempts after an error.
 const RETRY: Duration = Duration::from_secs(5);
-const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Updates the labels of this node's pod whenever the state of the node changes.
 pub async fn update(node: Arc<VaultNode>, config: PodConfig) {
@@ -71,28 +67,9 @@ async fn patch(config: &PodConfig, labels: &Value) -> Result<(), String> {
     };
     let namespace = config.namespace.clone().map_or_else(|| mounted("namespace"), Ok)?;
     let pod = config.pod_name.clone().map_or_else(|| variable("HOSTNAME"), Ok)?;
-    let (host, port) = (variable("KUBERNETES_SERVICE_HOST")?, variable("KUBERNETES_SERVICE_PORT")?);
-    let host = if host.contains(':') { format!("[{host}]") } else { host };
-    let address = Address::parse(&format!("https://{host}:{port}")).map_err(|error| error.to_string())?;
-    let tls = ClientTls { ca_file: Some(format!("{SERVICE_ACCOUNT}/ca.crt").into()), ..ClientTls::default() };
-    let client = Client::new(ClientConfig {
-        tls: Some(tls.build().map_err(|error| error.to_string())?),
-        timeout: TIMEOUT,
-        ..ClientConfig::new(address)
-    });
-    let client = client.map_err(|error| error.to_string())?;
-    // Kubernetes replaces the token before it expires.
-    let mut bearer = HeaderValue::from_str(&format!("Bearer {}", mounted("token")?.trim()))
-        .map_err(|_| format!("{SERVICE_ACCOUNT}/token is not a token"))?;
-    bearer.set_sensitive(true);
-    let headers = [
-        (header::AUTHORIZATION, bearer),
-        (header::CONTENT_TYPE, HeaderValue::from_static("application/merge-patch+json")),
-    ];
     let path = format!("/api/v1/namespaces/{}/pods/{}", escape_path(namespace.trim()), escape_path(&pod));
     let body = Bytes::from(json!({ "metadata": { "labels": labels } }).to_string());
-    let response = client.request("PATCH", &path, Some(body), &headers).await;
-    let response = response.map_err(|error| error.to_string())?;
+    let response = pod_request("PATCH", &path)?.body("application/merge-patch+json", body).send().await?;
     match response.status.as_u16() {
         200 => Ok(()),
         403 => Err("forbidden: the role of the service account must allow `patch` on pods".to_owned()),

@@ -8,7 +8,11 @@ use std::{
 
 use keystead_storage::StorageError;
 
-use super::{CommandError, listeners::load_tls, start::join_target};
+use super::{
+    CommandError,
+    listeners::load_tls,
+    start::{discoveries, join_target},
+};
 use crate::{
     config::{self, ListenerConfig, StorageConfig},
     node::VaultNode,
@@ -68,6 +72,7 @@ fn check(paths: &[PathBuf]) -> Result<(), CommandError> {
         for stanza in &raft.retry_join {
             join_target(stanza)?;
         }
+        discoveries(raft)?;
     }
     Ok(())
 }

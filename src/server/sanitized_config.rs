@@ -67,6 +67,9 @@ fn seals(config: &ServerConfig) -> Vec<Value> {
             SealStanzaKind::Shamir => "shamir",
             SealStanzaKind::Pkcs11(_) => "pkcs11",
             SealStanzaKind::AwsKms(_) => "awskms",
+            SealStanzaKind::AzureKeyVault(_) => "azurekeyvault",
+            SealStanzaKind::GoogleKms(_) => "gcpckms",
+            SealStanzaKind::Static(_) => "static",
             SealStanzaKind::Transit(_) => "transit",
             SealStanzaKind::File(_) => "file",
         };

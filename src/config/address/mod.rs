@@ -1,6 +1,7 @@
 //! Parses listen addresses, address ranges and URLs of nodes.
 
 pub(super) mod allow_list;
+pub(super) mod auto_join;
 mod template;
 
 use std::fmt;

@@ -1,4 +1,4 @@
-//! `seal "awskms"` and `seal "transit"`.
+//! `seal "awskms"` and `seal "transit"`, and the reader of parameters that other seals use, too.
 //!
 //! Parameters and variables have the names of Vault, and its precedence: variables override the
 //! file, except for the address, the token and the TLS settings of a transit seal. If there are
@@ -103,6 +103,8 @@ pub(in crate::config) struct Parameters<'s, 't> {
     pub(in crate::config) env: &'s dyn Fn(&str) -> Option<String>,
     /// Whether environment variables override the block, or only add what it lacks.
     pub(in crate::config) variables_first: bool,
+    /// Whether only the block counts. `env://` works in any case.
+    pub(in crate::config) ignores_variables: bool,
 }
 
 impl Parameters<'_, '_> {
@@ -179,11 +181,19 @@ impl Parameters<'_, '_> {
         self.section.is_some_and(|section| section.location(key).is_some())
     }
 
-    fn text(&self, key: &str, variables: &[&str]) -> Result<Option<String>, ConfigError> {
+    /// Reads a name that becomes a part of a URL.
+    pub(super) fn name(&self, key: &str, variables: &[&str]) -> Result<Option<String>, ConfigError> {
+        self.parsed(key, self.variables_first, variables, |text| {
+            let is_name = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.:".contains(&byte));
+            if is_name { Ok(text.to_owned()) } else { Err("must be a name, not a URL or a path".to_owned()) }
+        })
+    }
+
+    pub(super) fn text(&self, key: &str, variables: &[&str]) -> Result<Option<String>, ConfigError> {
         self.parsed(key, self.variables_first, variables, |text| Ok(text.to_owned()))
     }
 
-    fn secret(
+    pub(super) fn secret(
         &self,
         key: &str,
         seal: &str,
@@ -196,7 +206,7 @@ impl Parameters<'_, '_> {
         text.map(|text| SecretSource::parse(&text, &what, self.env)).transpose()
     }
 
-    fn parsed<T>(
+    pub(super) fn parsed<T>(
         &self,
         key: &str,
         variables_first: bool,
@@ -218,10 +228,17 @@ impl Parameters<'_, '_> {
     }
 
     /// Name and value of a variable. `KEYSTEAD_X` overrides `VAULT_X`.
-    fn variable(&self, name: &str) -> Option<(String, String)> {
+    /// The seals `static` and `azurekeyvault` of OpenBao also have `BAO_X`.
+    pub(super) fn variable(&self, name: &str) -> Option<(String, String)> {
+        let exact =
+            |name: &str| (self.env)(name).filter(|text| !text.is_empty()).map(|text| (name.to_owned(), text));
         match name.strip_prefix("VAULT_") {
+            _ if self.ignores_variables => None,
+            Some(suffix) if suffix.starts_with("STATIC_SEAL_") || suffix.starts_with("AZUREKEYVAULT_") => {
+                environment::lookup(&self.env, suffix).or_else(|| exact(&format!("BAO_{suffix}")))
+            }
             Some(suffix) => environment::lookup(&self.env, suffix),
-            None => (self.env)(name).filter(|text| !text.is_empty()).map(|text| (name.to_owned(), text)),
+            None => exact(name),
         }
     }
 }

@@ -3,9 +3,12 @@
 //! Parameters and variables have the names of Vault and OpenBao. A block and the environment can
 //! complete each other, so both are read together.
 
+pub(super) mod azure;
+pub(super) mod google;
 pub(super) mod key_hsm;
 pub(super) mod key_service;
 pub(super) mod secret_source;
+pub(super) mod static_key;
 #[cfg(test)]
 mod tests;
 
@@ -15,8 +18,11 @@ use std::time::Duration;
 use zeroize::Zeroizing;
 
 use self::{
+    azure::AzureKeyVaultConfig,
+    google::GoogleKmsConfig,
     key_service::{AwsKmsConfig, TransitConfig},
     secret_source::SecretSource,
+    static_key::StaticSealConfig,
 };
 use super::{
     environment,
@@ -52,6 +58,12 @@ pub enum SealStanzaKind {
     Pkcs11(Box<Pkcs11Config>),
     /// `seal "awskms"`: a key in AWS KMS.
     AwsKms(Box<AwsKmsConfig>),
+    /// `seal "azurekeyvault"`: a key in Azure Key Vault.
+    AzureKeyVault(Box<AzureKeyVaultConfig>),
+    /// `seal "gcpckms"`: a key in Google Cloud KMS.
+    GoogleKms(Box<GoogleKmsConfig>),
+    /// `seal "static"`: a key that the platform provides.
+    Static(Box<StaticSealConfig>),
     /// `seal "transit"`: a key in the transit secrets engine of another vault.
     Transit(Box<TransitConfig>),
     /// `seal "file"`: a key in a file, for development only.
@@ -343,6 +355,9 @@ fn open<'t>(
         "shamir" => &[],
         "pkcs11" => PKCS11_KEYS,
         "awskms" => key_service::AWS_KMS_KEYS,
+        "azurekeyvault" => azure::KEYS,
+        "gcpckms" => google::KEYS,
+        "static" => static_key::KEYS,
         "transit" => key_service::TRANSIT_KEYS,
         "file" => FILE_KEYS,
         known if KINDS.contains(&known) => {
@@ -447,7 +462,7 @@ impl HsmVariables<'_> {
         let refused =
             |message: &str| ConfigError::Environment { name: name.clone(), message: message.to_owned() };
         match kind.as_str() {
-            "pkcs11" | "awskms" | "transit" => {
+            "pkcs11" | "awskms" | "azurekeyvault" | "gcpckms" | "static" | "transit" => {
                 if seal_blocks.iter().any(|stanza| stanza.kind == kind && !stanza.disabled) {
                     return Ok(None);
                 }
@@ -523,13 +538,19 @@ impl From<ConfigError> for SettingsFault {
 
 impl Settings<'_, '_> {
     fn read(&self, kind: &str) -> Result<SealStanzaKind, SettingsFault> {
+        let section = self.section.filter(|_| matches!(kind, "azurekeyvault" | "gcpckms" | "static"));
+        let disallowed = section.map(|section| section.boolean("disallow_env_vars")).transpose()?.flatten();
         let parameters = key_service::Parameters {
             section: self.section,
             env: self.environment.env,
             variables_first: self.use_variables,
+            ignores_variables: disallowed.unwrap_or(false),
         };
         Ok(match kind {
             "awskms" => SealStanzaKind::AwsKms(Box::new(parameters.aws_kms()?)),
+            "azurekeyvault" => SealStanzaKind::AzureKeyVault(Box::new(parameters.azure_key_vault()?)),
+            "gcpckms" => SealStanzaKind::GoogleKms(Box::new(parameters.google_kms()?)),
+            "static" => SealStanzaKind::Static(Box::new(parameters.static_seal()?)),
             "transit" => SealStanzaKind::Transit(Box::new(parameters.transit()?)),
             _ => SealStanzaKind::Pkcs11(Box::new(self.pkcs11()?)),
         })

@@ -130,7 +130,7 @@ fn seal_can_be_configured_by_variables_only() {
     }
     assert!(seals("", &[("HSM_TYPE", "software"), ("HSM_PIN", "x")]).is_empty());
     assert!(seals("", &[("VAULT_SEAL_TYPE", "shamir")]).is_empty());
-    let error = load_under("", &[("VAULT_SEAL_TYPE", "gcpckms")]).expect_err("gcpckms");
+    let error = load_under("", &[("VAULT_SEAL_TYPE", "ocikms")]).expect_err("ocikms");
     assert!(error.starts_with("environment variable VAULT_SEAL_TYPE: "), "{error}");
     let error = load_under(FULL, &[("VAULT_SEAL_TYPE", "shamir")]).expect_err("both");
     assert!(error.contains("remove one of them"), "{error}");
@@ -219,7 +219,7 @@ fn invalid_seal_blocks_are_refused_without_printing_the_pin() {
         ("seal \"pkcs11\" { slot = 1 }\n".to_owned(), "needs \"lib\""),
         ("seal \"pkcs11\" {\n lib = \"/m.so\"\n slot = 1\n}\n".to_owned(), "needs \"pin\""),
         ("seal \"file\" {}\n".to_owned(), "needs \"path\""),
-        ("seal \"azurekeyvault\" { key_name = \"x\" }\n".to_owned(), "not supported yet"),
+        ("seal \"alicloudkms\" { key_name = \"x\" }\n".to_owned(), "not supported yet"),
         ("seal \"awskms\" {}\n".to_owned(), "needs \"kms_key_id\""),
         (
             "seal \"awskms\" {\n kms_key_id = \"x\"\n secret_key = \"hunter2\"\n}\n".to_owned(),
@@ -249,6 +249,59 @@ fn mechanisms_are_parsed_by_number_and_name() {
         ("0x0009", WrapMechanism::RsaPkcsOaep),
     ] {
         assert_eq!(WrapMechanism::parse(text), Ok(expected), "{text}");
+    }
+}
+
+const AZURE: &str = "seal \"azurekeyvault\" { vault_name = \"v\" key_name = \"k\"";
+const GOOGLE: &str = "seal \"gcpckms\" { project = \"p\" region = \"r\" key_ring = \"g\" crypto_key = \"k\"";
+const STATIC: &str =
+    "seal \"static\" { current_key_id = \"a\" current_key = \"hunter2-hunter2-hunter2-hunter2-\"";
+
+#[test]
+fn settings_of_cloud_seals_that_cannot_work_are_refused() {
+    for (start, line, problem) in [
+        (AZURE, "client_secret = 'hunter2'", "needs \"tenant_id\" and \"client_id\""),
+        (AZURE, "auth_method = 'client_secret'", "needs \"client_secret\""),
+        (AZURE, "auth_method = 'workload_identity'", "AZURE_FEDERATED_TOKEN_FILE"),
+        (AZURE, "auth_method = 'cli'", "or managed_identity"),
+        (AZURE, "cert_password = 'hunter2'", "without \"cert_password\""),
+        (AZURE, "cert_path = 'a' cert_bytes = 'hunter2'", "only one of"),
+        (AZURE, "managed_id_kind = 'RESOURCE_ID'", "needs \"resource_id\""),
+        (AZURE, "environment = 'moon'", "must be AzurePublicCloud"),
+        (AZURE, "resource = 'https://vault.azure.net'", "not a URL"),
+        (GOOGLE, "credentials = 'a' credentials_json = 'hunter2'", "only one of"),
+        (GOOGLE, "credentials_scopes = 'a'", "needs credentials"),
+        (STATIC, "previous_key_id = 'b'", "needs both"),
+        (STATIC, "previous_key_id = 'b' previous_key = 'hunter2'", "must have 32 bytes"),
+        (
+            STATIC,
+            "previous_key_id = 'b' previous_key = 'hunter2-hunter2-hunter2-hunter2-'",
+            "their ids differ",
+        ),
+        (STATIC, "previous_key_id = 'a' previous_key = 'hunter2-hunter2-hunter2-hunter22'", "the same id"),
+    ] {
+        let text = format!("{start} {} }}\n", line.replace('\'', "\""));
+        let error = load_under(&text, &[]).expect_err(line).to_string();
+        assert!(error.contains(problem) && !error.contains("hunter2"), "{line}: {error}");
+    }
+}
+
+#[test]
+fn variables_override_cloud_seals_unless_they_are_disallowed() {
+    for (start, variable, value, expected) in [
+        (AZURE, "AZUREKEYVAULT_WRAPPER_VAULT_NAME", "x", "vault_name: \"x\""),
+        (AZURE, "VAULT_AZUREKEYVAULT_KEY_NAME", "x", "key_name: \"x\""),
+        (AZURE, "AZURE_ENVIRONMENT", "AZURECHINACLOUD", "vault.azure.cn"),
+        (AZURE, "AZURE_AD_RESOURCE", "managedhsm.azure.net", "managedhsm"),
+        (GOOGLE, "VAULT_GCPCKMS_SEAL_KEY_RING", "x", "keyRings/x/"),
+        (GOOGLE, "GOOGLE_CREDENTIALS", "{ hunter2 }", "Text(..)"),
+        (STATIC, "BAO_STATIC_SEAL_CURRENT_KEY_ID", "x", "id: \"x\""),
+    ] {
+        for disallowed in [false, true] {
+            let text = format!("{start} disallow_env_vars = {disallowed} }}\n");
+            let shown = format!("{:?}", seals(&text, &[(variable, value)]));
+            assert!(shown.contains(expected) != disallowed && !shown.contains("hunter2"), "{shown}");
+        }
     }
 }
 

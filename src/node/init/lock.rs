@@ -12,20 +12,27 @@
 //! A node that does not respond is ignored, because a node that is down must not prevent an
 //! initialization. So nodes that cannot reach each other can create two vaults. The same applies to
 //! two nodes of which only one names the other.
+//!
+//! The lists of `auto_join` change, and can be incomplete. So stricter rules apply:
+//! - Each round of questions starts with a new search, which must succeed.
+//! - The node must find itself. Of two such nodes, the one that searches later finds the other.
+//! - Each listed node must respond, unless it refuses the connection. Then no server runs there
+//!   that could create a vault.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use keystead_client::documents::to_map;
+use keystead_client::documents::{NodeAddress, to_map};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use crate::{
     barrier::VaultId,
+    client::Cause,
     logical::ApiError,
-    node::{JoinTarget, VaultNode},
+    node::{JoinTarget, VaultNode, join::joining::unreachable, recovery::address_discovery},
     seal::SealConfig,
 };
 
@@ -93,6 +100,10 @@ impl Drop for InitGuard<'_> {
 pub struct InitRefused(pub String);
 
 impl InitRefused {
+    fn by_auto_join(why: &str) -> Self {
+        Self(format!("a vault may exist already: auto_join {why}. Then try again"))
+    }
+
     fn by_init_of(node_id: &str) -> Self {
         let node_id = node_id.escape_debug();
         Self(format!(
@@ -155,13 +166,16 @@ impl VaultNode {
 
     /// Asks all `retry_join` nodes whether this node may create a vault.
     async fn ask_all(&self, body: &Bytes) -> Result<(), InitRefused> {
+        let searched = self.discover(Duration::ZERO).await;
         let targets = self.join.targets();
         let answers = join_all(targets.iter().map(|target| ask(target, body.clone()))).await;
-        for (target, answer) in targets.iter().zip(answers) {
+        for (target, answer) in targets.iter().zip(&answers) {
             match answer {
-                None | Some(Answer::Allowed) => {}
-                Some(Answer::Initializing { server_id }) => return Err(InitRefused::by_init_of(&server_id)),
-                Some(Answer::Initialized) => {
+                Err(_) | Ok(None | Some(Answer::Allowed)) => {}
+                Ok(Some(Answer::Initializing { server_id })) => {
+                    return Err(InitRefused::by_init_of(server_id));
+                }
+                Ok(Some(Answer::Initialized)) => {
                     let address = &target.address;
                     return Err(InitRefused(format!(
                         "Vault is already initialized on {address}, or a snapshot waits there for its unseal keys. Unseal {address} first. Then enter the same unseal keys here to join it{}",
@@ -170,7 +184,42 @@ impl VaultNode {
                 }
             }
         }
-        Ok(())
+        searched.map_err(|why| InitRefused::by_auto_join(&format!("fails: {why}")))?;
+        for (target, answer) in targets.iter().zip(answers) {
+            let address = &target.address;
+            match answer {
+                Ok(Some(_)) => {}
+                Err(why) if self.is_discovered(address) => {
+                    return Err(InitRefused::by_auto_join(&format!(
+                        "finds {address}, which does not answer: {why}. Make it reachable, or remove its tag or label"
+                    )));
+                }
+                Ok(None) | Err(_) => tracing::warn!(
+                    address,
+                    "a retry_join address does not say whether it has a vault; the initialization goes on without it"
+                ),
+            }
+        }
+        if self.settings.auto_join.is_empty()
+            || join_all(targets.iter().map(|target| self.is_at(target))).await.contains(&true)
+        {
+            return Ok(());
+        }
+        Err(InitRefused::by_auto_join(
+            "does not find this node, so its list is incomplete. Check the tags or labels, the region or namespace, and auto_join_port",
+        ))
+    }
+
+    /// Whether only `auto_join` names the address of a target.
+    fn is_discovered(&self, address: &str) -> bool {
+        !self.settings.auto_join.is_empty()
+            && self.settings.retry_join.iter().all(|named| named.address != address)
+    }
+
+    /// Whether this process answers at the address of `target`.
+    async fn is_at(&self, target: &JoinTarget) -> bool {
+        let node = target.request_json::<NodeAddress>("GET", address_discovery::PATH, None, ANSWER_TIMEOUT);
+        node.await.is_some_and(|node| node.process_id == self.process_id)
     }
 
     /// Answers another node that asks whether it may create a vault.
@@ -207,16 +256,17 @@ impl VaultNode {
     }
 }
 
-/// Asks another node whether this node may create a vault. `None` if it does not respond.
-async fn ask(target: &JoinTarget, body: Bytes) -> Option<Answer> {
-    let answer = target.request_json("PUT", PATH, Some(body), ANSWER_TIMEOUT).await;
-    if answer.is_none() {
-        tracing::warn!(
-            address = target.address,
-            "a retry_join address does not say whether it has a vault; the initialization goes on without it"
-        );
+/// Asks another node whether this node may create a vault. `None` if no server runs there.
+async fn ask(target: &JoinTarget, body: Bytes) -> Result<Option<Answer>, String> {
+    let response = tokio::time::timeout(ANSWER_TIMEOUT, target.request("PUT", PATH, Some(body))).await;
+    match response.map_err(|_| format!("timeout after {} s", ANSWER_TIMEOUT.as_secs()))? {
+        Ok(response) => match serde_json::from_slice(&response.body) {
+            Ok(answer) if response.status.is_success() => Ok(Some(answer)),
+            _ => Err(format!("unexpected response with status {}", response.status)),
+        },
+        Err(error) if matches!(error.known_cause(), Some(Cause::Refused)) => Ok(None),
+        Err(error) => Err(unreachable(&error).to_string()),
     }
-    answer
 }
 
 #[cfg(test)]

@@ -156,7 +156,7 @@ enum JoinFailure {
 }
 
 /// A member's response to a request for a challenge.
-struct ChallengeResponse {
+pub(super) struct ChallengeResponse {
     challenge: [u8; 32],
     leader_id: String,
     config: SealConfig,
@@ -166,7 +166,7 @@ impl VaultNode {
     /// Starts the task that requests join challenges until this node belongs to a cluster.
     /// Does nothing if the task runs already.
     pub(in crate::node) fn spawn_challenge_requests(self: Arc<Self>) {
-        if self.join.targets.read().is_empty() {
+        if self.join.is_alone() {
             return;
         }
         let mut joining = self.join.joining.lock();
@@ -222,7 +222,7 @@ impl VaultNode {
         target.record(asked.map(drop));
     }
 
-    async fn request_challenge(&self, target: &JoinTarget) -> Result<ChallengeResponse, Obstacle> {
+    pub(super) async fn request_challenge(&self, target: &JoinTarget) -> Result<ChallengeResponse, Obstacle> {
         let body = json!({ "server_id": self.settings.node_id });
         let data = match put(target, "/v1/sys/storage/raft/bootstrap/challenge", &body).await {
             Err(Obstacle::Refused(why)) => return Err(self.classify_refusal(target, why).await),
@@ -361,31 +361,42 @@ impl VaultNode {
     /// Handles `operator raft join`. True if the other node responded, or this node is a member.
     /// The address is remembered. The join itself needs the unseal keys.
     pub(in crate::node) async fn join_manually(&self, request: JoinRequest) -> Result<bool, ApiError> {
-        let failed = |text: &str| ApiError::Internal(format!("failed to join raft cluster: {text}"));
         if let Some(replica) = self.replica() {
             // Like Vault. The address is not contacted: this endpoint needs no token, so anyone
             // could make a member connect to any address.
-            return replica.warnings.refusal().map_or(Ok(true), |why| Err(failed(&why)));
+            return replica.warnings.refusal().map_or(Ok(true), |why| Err(join_failed(&why)));
         }
-        if !self.settings.retry_join.is_empty() {
-            return Err(failed(
+        if !self.settings.retry_join.is_empty() || !self.settings.auto_join.is_empty() {
+            return Err(join_failed(
                 "this node is configured with retry_join and joins as soon as it has the unseal keys of the cluster",
             ));
         }
-        if request.leader_api_addr.is_empty() {
-            return Err(failed("failed to get raft challenge: leader_api_addr is missing"));
+        if !request.auto_join.is_empty() {
+            return Box::pin(self.join_by_search(request)).await;
         }
-        let target = Arc::new(JoinTarget::new(&request).map_err(ApiError::invalid)?);
+        if request.leader_api_addr.is_empty() {
+            return Err(join_failed("failed to get raft challenge: leader_api_addr is missing"));
+        }
+        let target = JoinTarget::new(&request.leader_api_addr, &request).map_err(ApiError::invalid)?;
+        self.join_named(Arc::new(target), &request).await
+    }
+
+    /// Requests a challenge from the node of an `operator raft join`, and remembers that node.
+    pub(super) async fn join_named(
+        &self,
+        target: Arc<JoinTarget>,
+        request: &JoinRequest,
+    ) -> Result<bool, ApiError> {
         let first = self.request_challenge(&target).await;
         if let (Err(obstacle), false) = (&first, request.retry) {
-            return Err(failed(&format!(
+            return Err(join_failed(&format!(
                 "failed to get raft challenge: {}",
                 reasons(&[(&target.address, obstacle.clone())])
             )));
         }
         target.record(first.as_ref().map(drop).map_err(Clone::clone));
         if !add_target(&mut self.join.targets.write(), target) {
-            return Err(failed(&format!(
+            return Err(join_failed(&format!(
                 "{MAX_TARGETS} other nodes were named already, and this one does not answer. Try again when it does, or start this node again to make it forget the others"
             )));
         }
@@ -399,6 +410,11 @@ impl VaultNode {
         self.arc().spawn_challenge_requests();
         Ok(first.is_ok())
     }
+}
+
+/// Returns the error of `operator raft join`, with Vault's prefix.
+pub(super) fn join_failed(why: &str) -> ApiError {
+    ApiError::Internal(format!("failed to join raft cluster: {why}"))
 }
 
 /// Adds the node of an `operator raft join`, unless the list is full.
@@ -444,7 +460,7 @@ async fn put(target: &JoinTarget, path: &str, body: &Value) -> Result<Map<String
 }
 
 /// Converts a failed request. For an untrusted certificate, the text names the option that helps.
-fn unreachable(error: &ClientError) -> Obstacle {
+pub(in crate::node) fn unreachable(error: &ClientError) -> Obstacle {
     let remedy = match error.known_cause() {
         Some(Cause::UnknownIssuer) => "leader_ca_cert_file must contain its CA certificate",
         Some(Cause::WrongName) => "set leader_tls_servername to one of its names",

@@ -1,6 +1,6 @@
 //! The protocol by which a new node joins a cluster, and the leader's side of it.
 //! [`messages`] has what is sent. [`joining`] is the side of the new node, and [`target`] its client
-//! for one address.
+//! for one address. [`auto_join`] finds addresses in a cloud.
 //!
 //! 1. A node without a cluster requests a challenge from every `retry_join` address. The response
 //!    contains the seal configuration, so that the node can check key shares or use its seals.
@@ -12,6 +12,7 @@
 //! Neither side decrypts data of the other one before the MAC is verified.
 //! A challenge is valid once, for a minute.
 
+pub(super) mod auto_join;
 pub(super) mod joining;
 pub(super) mod messages;
 pub(super) mod target;
@@ -38,6 +39,12 @@ pub(super) struct JoinState {
     joining: Mutex<joining::Joining>,
     /// Nodes through which this node can join a cluster, from `retry_join` or `operator raft join`.
     targets: RwLock<Vec<Arc<JoinTarget>>>,
+    /// The searches for more such nodes, from `retry_join`.
+    discoveries: Vec<Arc<auto_join::Discovery>>,
+    /// Start of the latest search for `operator raft join`. It is locked during a search.
+    requested_search: tokio::sync::Mutex<Option<Instant>>,
+    /// Task that repeats the search of the latest `operator raft join -retry`.
+    repeated_search: Mutex<Option<tokio::task::AbortHandle>>,
     /// Held while a request with an unseal key searches for a cluster.
     cluster_search: tokio::sync::Mutex<()>,
     /// Issuer of the challenges for new nodes.
@@ -50,6 +57,9 @@ impl JoinState {
         Ok(Self {
             joining: Mutex::new(joining::Joining::new(settings.non_voter, enrolment)?),
             targets: RwLock::new(settings.retry_join.clone()),
+            discoveries: settings.auto_join.clone(),
+            requested_search: tokio::sync::Mutex::default(),
+            repeated_search: Mutex::default(),
             cluster_search: tokio::sync::Mutex::default(),
             challenges: ChallengeIssuer::default(),
         })
@@ -57,7 +67,12 @@ impl JoinState {
 
     /// Returns the nodes through which this node can join a cluster.
     pub fn targets(&self) -> Vec<Arc<JoinTarget>> {
-        self.targets.read().clone()
+        auto_join::with_discovered(self.targets.read().clone(), &self.discoveries)
+    }
+
+    /// Whether this node knows no other node, and searches for none.
+    fn is_alone(&self) -> bool {
+        self.targets.read().is_empty() && self.discoveries.is_empty()
     }
 }
 

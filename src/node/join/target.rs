@@ -65,7 +65,7 @@ pub enum Obstacle {
 
 impl Obstacle {
     /// Whether the address leads to no cluster at all: to this node or another empty one.
-    fn means_no_cluster(&self) -> bool {
+    pub(super) fn means_no_cluster(&self) -> bool {
         matches!(self, Self::Itself | Self::Empty)
     }
 }
@@ -87,11 +87,11 @@ pub fn reasons(obstacles: &[(&str, Obstacle)]) -> String {
 }
 
 impl JoinTarget {
-    /// Creates a client from the fields of a `sys/storage/raft/join` request.
+    /// Creates a client for `address` with the TLS settings of a `sys/storage/raft/join` request.
     ///
     /// # Errors
     /// If the address or a certificate is invalid, as a text.
-    pub(in crate::node) fn new(request: &JoinRequest) -> Result<Self, String> {
+    pub(in crate::node) fn new(address: &str, request: &JoinRequest) -> Result<Self, String> {
         let pem = |text: &str| (!text.is_empty()).then(|| text.to_owned());
         let tls = ClientTls {
             ca_pem: pem(&request.leader_ca_cert),
@@ -100,7 +100,7 @@ impl JoinTarget {
             server_name: pem(&request.leader_tls_servername),
             ..ClientTls::default()
         };
-        Self::with_tls(&request.leader_api_addr, &tls)
+        Self::with_tls(address, &tls)
     }
 
     /// Creates a client for the node at `address` with the given TLS settings.
@@ -170,6 +170,11 @@ impl JoinTarget {
         matches!(&*self.last.lock(), Some(Err(why)) if why.means_no_cluster())
     }
 
+    /// Whether the latest request found a member of a cluster.
+    pub(super) fn has_cluster(&self) -> bool {
+        matches!(*self.last.lock(), Some(Ok(()) | Err(Obstacle::Closed(_) | Obstacle::Refused(_))))
+    }
+
     /// Records whether this address sent a join challenge at the latest request, or why not.
     pub(in crate::node) fn record(&self, result: Result<(), Obstacle>) {
         *self.last.lock() = Some(result);
@@ -218,19 +223,14 @@ impl VaultNode {
         }
         let is_closed =
             |(_, why): &(&str, Obstacle)| matches!(why, Obstacle::Closed(_) | Obstacle::Refused(_));
-        if obstacles.iter().all(|(_, why)| why.means_no_cluster()) {
-            return self.settings.auto_join.then(|| {
-                format!(
-                    "This node is empty and {REACHES_NO_MEMBER}: auto_join is not supported. Set leader_api_addr in retry_join, or run `operator raft join`. Do not run `operator init` if a vault exists."
-                )
-            });
-        }
         if obstacles.iter().any(is_closed) {
             obstacles.retain(is_closed);
             let why = reasons(&obstacles);
             return Some(format!("This node is empty and {CANNOT_JOIN_YET}: {why}. Unseal a member first."));
         }
-        let why = reasons(&obstacles);
+        let all_empty = obstacles.iter().all(|(_, why)| why.means_no_cluster());
+        let why =
+            self.auto_join_obstacle(&obstacles).or_else(|| (!all_empty).then(|| reasons(&obstacles)))?;
         Some(format!(
             "This node is empty and {REACHES_NO_MEMBER}: {why}. Do not run `operator init` if a vault exists."
         ))
@@ -270,12 +270,13 @@ impl VaultNode {
     pub(in crate::node) async fn wait_for_cluster(&self) {
         let found =
             || self.replica().is_some() || !self.seal_configs().is_ok_and(|configs| configs.is_empty());
-        if found() || self.join.targets.read().is_empty() {
+        if found() || self.join.is_alone() {
             return;
         }
         let ask = async {
             // If several requests wait, only one of them contacts the other nodes.
             let _guard = self.join.cluster_search.lock().await;
+            drop(self.discover(super::auto_join::SEARCH_INTERVAL / 4).await);
             loop {
                 self.ask_for_clusters().await;
                 let targets = self.join.targets();

@@ -128,6 +128,7 @@ impl VaultNode {
             .map_err(|e| e.to_string())?
             .ok_or("the keyring is missing")?;
         let NewRootKey { config, root, failed_seals } = new;
+        config.seals.iter().try_for_each(|seal| seal.kind().check_feature_level(replica.feature_level()))?;
         for (seal, fault) in &failed_seals {
             tracing::warn!(seal, %fault, "this seal cannot encrypt the new root key yet; the leader tries again");
         }

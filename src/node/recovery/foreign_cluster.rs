@@ -34,7 +34,11 @@ use serde_json::{Map, Value};
 use crate::{
     barrier::Mac,
     logical::{ApiError, uuid},
-    node::{JoinTarget, VaultKeys, VaultNode, join::messages::base64_bytes, sleep_while_running},
+    node::{
+        JoinTarget, VaultKeys, VaultNode,
+        join::{auto_join, messages::base64_bytes},
+        sleep_while_running,
+    },
     secret::random_array,
 };
 
@@ -211,7 +215,7 @@ struct Claim {
 impl VaultNode {
     /// Starts the task that compares this cluster with that of each node in `retry_join`.
     pub(in crate::node) fn spawn_cluster_comparison(self: Arc<Self>) {
-        if self.settings.retry_join.is_empty() {
+        if self.settings.retry_join.is_empty() && self.settings.auto_join.is_empty() {
             return;
         }
         let mut stopping = self.stopping.subscribe();
@@ -242,8 +246,9 @@ impl VaultNode {
     }
 
     /// Fences this node before it serves, if a `retry_join` node is in a newer, recovered cluster.
-    /// Waits at most one second for other nodes.
+    /// Waits at most one second for `auto_join`, and one for other nodes.
     pub(in crate::node) async fn compare_epochs_before_serving(&self, keys: &VaultKeys) {
+        drop(tokio::time::timeout(UNSEAL_WAIT, self.discover(auto_join::MEMBER_INTERVAL)).await);
         // Nodes that do not respond in time are contacted again later.
         drop(tokio::time::timeout(UNSEAL_WAIT, self.compare_epochs(Some(keys))).await);
     }
@@ -253,7 +258,8 @@ impl VaultNode {
     /// and the older cluster is fenced.
     async fn compare_epochs(&self, keys: Option<&VaultKeys>) -> Vec<(String, String)> {
         let Some(own) = self.lineage() else { return Vec::new() };
-        let asked = self.settings.retry_join.iter().map(|target| async {
+        let targets = auto_join::with_discovered(self.settings.retry_join.clone(), &self.settings.auto_join);
+        let asked = targets.iter().map(|target| async {
             // Only unsealed nodes respond.
             let offer: Offer = target.request_json("GET", EPOCH_PATH, None, TIMEOUT).await?;
             let theirs = offer.lineage.cluster_id;

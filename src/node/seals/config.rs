@@ -50,6 +50,7 @@ impl VaultNode {
         mut writes: Vec<Write>,
     ) -> Result<bool, String> {
         let replica = self.replica().ok_or("replication has stopped")?;
+        config.seals.iter().try_for_each(|seal| seal.kind().check_feature_level(replica.feature_level()))?;
         let key = records::seal_config_key();
         writes.push(Write::Put { key: key.clone(), value: config.encode().into() });
         let txn = Txn {

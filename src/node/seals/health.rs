@@ -99,6 +99,11 @@ impl VaultNode {
     /// Returns false until it is done.
     async fn check_root_key_copy(&self, seal: &Arc<dyn AutoSeal>, key_id: &str) -> Result<bool, SealError> {
         let Some(config) = self.seal_configs().unwrap_or_default().pop() else { return Ok(true) };
+        if let Some(replica) = self.replica()
+            && config.seals.iter().all(|entry| entry.kind() != seal.kind())
+        {
+            seal.kind().check_feature_level(replica.feature_level()).map_err(SealError::NeedsOperator)?;
+        }
         let rewrap = || async {
             let done = self.wrap_by(seal).await.unwrap_or_else(|why| {
                 tracing::warn!(seal = seal.name(), why, "this seal could not encrypt the root key");

@@ -1,24 +1,15 @@
 //! AWS KMS (API version 2014-11-01), with the operations `Encrypt` and `Decrypt`.
-//!
-//! `object_store`, which stores snapshots in S3, also signs these requests and finds the
-//! credentials of this machine. AWS's own library would need 28 more crates.
 
-use std::sync::Arc;
-use std::time::Duration;
-
-use ::http::{HeaderValue, Request, StatusCode, header};
+use ::http::{HeaderName, HeaderValue, StatusCode, header};
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use keystead_tls::ClientTls;
-use object_store::aws::{AmazonS3Builder, AwsAuthorizer, AwsCredential, AwsCredentialProvider};
-use object_store::client::HttpRequestBody;
-use object_store::{BackoffConfig, RetryConfig};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use zeroize::Zeroize as _;
 
-use super::{KeyService, TIMEOUT, invalid_response, json, post, printable};
+use super::{KeyService, invalid_response, json, post, printable};
 use crate::client::{Address, ClientConfig};
-use crate::config::{AwsCredentials, AwsKmsConfig, SecretSource};
+use crate::cloud::aws::{SignError, Signer};
+use crate::config::AwsKmsConfig;
 use crate::seal::{SealError, SealKind};
 use crate::secret::{SecretBytes, SecretString};
 
@@ -28,8 +19,7 @@ const NO_CREDENTIALS: &str = "set access_key and secret_key (AWS_ACCESS_KEY_ID a
 /// Client for a key in AWS KMS.
 pub(super) struct AwsKms {
     config: AwsKmsConfig,
-    /// Credentials of the IAM role of this machine, container or pod. Used if none are configured.
-    role: Result<AwsCredentialProvider, String>,
+    signer: Signer,
 }
 
 #[derive(Serialize)]
@@ -73,11 +63,7 @@ struct ErrorBody {
 
 impl AwsKms {
     pub(super) fn new(config: AwsKmsConfig) -> Self {
-        let role = match &config.credentials {
-            Some(_) => Err(String::new()),
-            None => role_credentials(&config.region),
-        };
-        Self { config, role }
+        Self { signer: Signer::new(config.region.clone(), config.credentials.clone()), config }
     }
 
     async fn decrypt_with(&self, ciphertext: &[u8], key_id: Option<&str>) -> Result<SecretBytes, SealError> {
@@ -95,21 +81,16 @@ impl AwsKms {
         let address = Address::parse(&self.config.endpoint);
         let address = address.map_err(|error| SealError::NeedsOperator(format!("endpoint: {error}")))?;
         let body = json(body);
-        let mut request = Request::post(format!("{address}/"))
-            .header(header::CONTENT_TYPE, "application/x-amz-json-1.1")
-            .header("x-amz-target", format!("TrentService.{operation}"))
-            .body(HttpRequestBody::from(body.clone()))
-            .expect("a parsed address is a valid URL");
-        let credential = self.credential().await?;
-        AwsAuthorizer::new(&credential, "kms", &self.config.region)
-            .try_authorize(&mut request, None)
-            .map_err(|error| SealError::NeedsOperator(format!("cannot sign a request to AWS: {error}")))?;
-        if let Some(mut credential) = Arc::into_inner(credential) {
-            credential.secret_key.zeroize();
-            credential.token.zeroize();
-        }
-        let headers: Vec<_> =
-            request.headers().iter().map(|(name, value)| (name.clone(), value.clone())).collect();
+        let target = HeaderValue::try_from(format!("TrentService.{operation}")).expect("a name of letters");
+        let headers = [
+            (header::CONTENT_TYPE, HeaderValue::from_static("application/x-amz-json-1.1")),
+            (HeaderName::from_static("x-amz-target"), target),
+        ];
+        let signed = self.signer.sign_post("kms", &format!("{address}/"), &headers, body.clone()).await;
+        let headers = signed.map_err(|error| match error {
+            SignError::Invalid(why) => SealError::NeedsOperator(why),
+            SignError::NoCredentials(why) => SealError::Unavailable(format!("{why}; {NO_CREDENTIALS}")),
+        })?;
         let response = post(ClientConfig::new(address), &ClientTls::default(), "/", &headers, body).await?;
         if response.status != StatusCode::OK {
             let error = serde_json::from_slice(&response.body).unwrap_or_default();
@@ -117,63 +98,6 @@ impl AwsKms {
         }
         serde_json::from_slice(&response.body).map_err(|_| invalid_response("AWS KMS"))
     }
-
-    async fn credential(&self) -> Result<Arc<AwsCredential>, SealError> {
-        if let Some(credentials) = &self.config.credentials {
-            return read_credentials(credentials).map(Arc::new).map_err(SealError::NeedsOperator);
-        }
-        let none = |why: &str| {
-            SealError::Unavailable(format!("found no credentials for AWS ({why}); {NO_CREDENTIALS}"))
-        };
-        let role = self.role.as_ref().map_err(|why| none(why))?;
-        match tokio::time::timeout(TIMEOUT, role.get_credential()).await {
-            Ok(found) => found.map_err(|error| none(&without_duration(&error.to_string()))),
-            Err(_) => Err(none("the metadata service does not answer")),
-        }
-    }
-}
-
-/// Shortens an error such as `Generic S3 error:
-/// Error performing PUT URL in 281ms, after 2 retries - HTTP error`. Without the duration it stays
-/// the same, and the log does not repeat it.
-fn without_duration(error: &str) -> String {
-    let text = error.strip_prefix("Generic S3 error: ").unwrap_or(error);
-    match (text.split_once(" in "), text.rsplit_once(" - ")) {
-        (Some((what, _)), Some((_, why))) => printable(&format!("{what}: {why}")),
-        _ => printable(text),
-    }
-}
-
-/// Reads the configured credentials.
-fn read_credentials(credentials: &AwsCredentials) -> Result<AwsCredential, String> {
-    let read = |source: &SecretSource| -> Result<SecretString, String> {
-        let text = source.read()?;
-        // `AwsAuthorizer` panics on other characters.
-        match HeaderValue::from_str(text.expose()) {
-            Ok(_) => Ok(text),
-            Err(_) => Err("the AWS credentials contain characters that cannot be sent".to_owned()),
-        }
-    };
-    let token = credentials.session_token.as_ref().map(read).transpose()?;
-    Ok(AwsCredential {
-        key_id: read(&credentials.access_key)?.expose().to_owned(),
-        secret_key: read(&credentials.secret_key)?.expose().to_owned(),
-        token: token.map(|token| token.expose().to_owned()),
-    })
-}
-
-/// Returns the source of this machine's AWS credentials, as the `AWS_` variables say.
-/// It is web identity (EKS), task role (ECS) or instance profile (IMDSv2). `object_store` offers it
-/// for S3 only, so this creates a client for a bucket that is never used.
-fn role_credentials(region: &str) -> Result<AwsCredentialProvider, String> {
-    let retry = RetryConfig {
-        backoff: BackoffConfig::default(),
-        max_retries: 2,
-        retry_timeout: Duration::from_secs(5),
-    };
-    let builder =
-        AmazonS3Builder::from_env().with_bucket_name("unused").with_region(region).with_retry(retry);
-    builder.build().map(|unused| Arc::clone(unused.credentials())).map_err(|error| error.to_string())
 }
 
 /// Converts an error response of AWS KMS.

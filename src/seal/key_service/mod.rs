@@ -1,4 +1,4 @@
-//! Auto-unseal with a key in AWS KMS, or in the transit secrets engine of another vault.
+//! Auto-unseal with a key in the KMS of a cloud, or in the transit secrets engine of another vault.
 //!
 //! The service encrypts the KEK together with a hash of the additional authenticated data (AAD), so
 //! that no service needs its own support for AAD. The key id names the key version that the service
@@ -10,9 +10,10 @@
 //! So a node uses replaced files without a restart.
 
 mod aws_kms;
+mod azure_key_vault;
+mod google_kms;
 mod transit;
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -27,19 +28,19 @@ use zeroize::Zeroizing;
 use super::auto_seal::{AutoSeal, MAX_BLOB_LEN, SealError, SealReport, SealedKek};
 use super::config::{MAX_NAME_LEN, SealKind};
 use crate::barrier::Aad;
-use crate::client::{Client, ClientConfig, HttpResponse, ProxySettings, Scheme};
-use crate::config::{AwsKmsConfig, TransitConfig};
+use crate::client::{Client, ClientConfig, HttpResponse, Scheme};
+use crate::cloud::{self, TIMEOUT, printable};
+use crate::config::{AwsKmsConfig, AzureKeyVaultConfig, GoogleKmsConfig, TransitConfig};
 use crate::secret::{Kek, SecretBytes};
 use aws_kms::AwsKms;
+use azure_key_vault::AzureKeyVault;
+use google_kms::GoogleKms;
 use transit::Transit;
 
 /// First byte of a blob, followed by the ciphertext of the service.
 const FORMAT: u8 = 1;
 
 const AAD_TAG: &str = "keystead/v1/key-service";
-
-/// Time limit for one request.
-const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Maximum size of a response in bytes.
 const MAX_RESPONSE_BYTES: usize = 256 * 1024;
@@ -89,6 +90,16 @@ struct KeyServiceSeal<S> {
 /// Creates an auto seal with a key in AWS KMS.
 pub(super) fn aws_kms_seal(name: &str, config: AwsKmsConfig) -> Arc<dyn AutoSeal> {
     Arc::new(KeyServiceSeal { name: name.to_owned(), service: Arc::new(AwsKms::new(config)) })
+}
+
+/// Creates an auto seal with a key in Azure Key Vault.
+pub(super) fn azure_key_vault_seal(name: &str, config: AzureKeyVaultConfig) -> Arc<dyn AutoSeal> {
+    Arc::new(KeyServiceSeal { name: name.to_owned(), service: Arc::new(AzureKeyVault::new(config)) })
+}
+
+/// Creates an auto seal with a key in Google Cloud KMS.
+pub(super) fn google_kms_seal(name: &str, config: GoogleKmsConfig) -> Arc<dyn AutoSeal> {
+    Arc::new(KeyServiceSeal { name: name.to_owned(), service: Arc::new(GoogleKms::new(config)) })
 }
 
 /// Creates an auto seal with a key in the transit secrets engine of another vault.
@@ -211,9 +222,7 @@ async fn post(
         })?;
         config.tls = Some(tls);
     }
-    let variables: HashMap<_, _> = std::env::vars_os().collect();
-    let variable = |name: &str| variables.get(std::ffi::OsStr::new(name))?.to_str();
-    config.proxies = Arc::new(ProxySettings::from_variables(variable));
+    config.proxies = cloud::proxies();
     config.timeout = TIMEOUT;
     config.max_response_bytes = MAX_RESPONSE_BYTES;
     let unreachable = |error: &dyn std::fmt::Display| {
@@ -232,15 +241,8 @@ fn json(value: &impl Serialize) -> Bytes {
     Bytes::from_owner(body)
 }
 
-/// Shortens the text of an error response, and escapes characters that a terminal would interpret.
-fn printable(text: &str) -> String {
-    text.split_whitespace()
-        .collect::<Vec<_>>()
-        .join(" ")
-        .chars()
-        .take(300)
-        .flat_map(char::escape_debug)
-        .collect()
+fn tries_again(why: String) -> SealError {
+    SealError::Unavailable(why + "; this node tries again")
 }
 
 fn invalid_response(service: &str) -> SealError {

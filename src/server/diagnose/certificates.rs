@@ -37,7 +37,7 @@ pub(super) fn check(config: &ServerConfig) -> Check {
         checks.push(Check::warn("Check Listener TLS", "a listener accepts requests without TLS", advice));
     }
     if let StorageConfig::Raft(raft) = &config.storage {
-        let files = raft.retry_join.iter().filter_map(|stanza| stanza.leader_ca_cert_file.as_deref());
+        let files = raft.all_join_blocks().filter_map(|stanza| stanza.leader_ca_cert_file.as_deref());
         // Most `retry_join` blocks name the same CA.
         checks.extend(files.collect::<BTreeSet<_>>().into_iter().map(trusted));
         checks.extend(cluster_certificate::check(raft));

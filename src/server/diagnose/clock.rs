@@ -4,6 +4,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use super::{Check, Status};
 use crate::{
+    cloud::discovery::join_blocks,
     config::{RetryJoin, ServerConfig, StorageConfig},
     logical::Timestamp,
     server::{CommandError, start::join_target},
@@ -44,18 +45,22 @@ async fn compare_with_nodes(config: &ServerConfig) -> Check {
     let StorageConfig::Raft(raft) = &config.storage else {
         return Check::skip(NAME, "this type of storage is for a single node");
     };
-    let stanzas = raft.retry_join.iter().filter(|stanza| !stanza.leader_api_addr.is_empty());
-    let asked =
-        stanzas.take(MAX_NODES).map(|stanza| async { (&stanza.leader_api_addr, ahead_by(stanza).await) });
+    let (stanzas, errors) = join_blocks(raft).await;
+    let asked = stanzas
+        .iter()
+        .take(MAX_NODES)
+        .map(|stanza| async { (&stanza.leader_api_addr, ahead_by(stanza).await) });
     let answers = futures_util::future::join_all(asked).await;
     let check = |(address, ahead): &(&String, Result<i64, String>)| match ahead {
         Ok(ahead) => compare(address, *ahead),
         Err(why) => Check::skip(&format!("Compare With {address}"), format!("it does not answer: {why}")),
     };
-    if answers.is_empty() {
+    if answers.is_empty() && errors.is_empty() {
         return Check::skip(NAME, "there is no retry_join address of another node");
     }
-    Check::group(NAME, answers.iter().map(check).collect())
+    let failed =
+        |why| Check::warn("Find Nodes With auto_join", why, "a new node cannot join through this block");
+    Check::group(NAME, answers.iter().map(check).chain(errors.into_iter().map(failed)).collect())
 }
 
 fn compare(address: &str, ahead_s: i64) -> Check {

@@ -5,7 +5,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use super::{Check, tcp_listeners};
-use crate::config::{SealStanzaKind, SecretSource, ServerConfig, StorageConfig};
+use crate::config::{AzureCredentials, SealStanzaKind, SecretSource, ServerConfig, StorageConfig};
 
 const NAME: &str = "Check File Permissions";
 
@@ -36,10 +36,10 @@ fn secret_files(config: &ServerConfig) -> Vec<&Path> {
     let listeners =
         tcp_listeners(config).filter_map(|tcp| tcp.tls.as_ref()).map(|tls| tls.key_file.as_path());
     let joins = match &config.storage {
-        StorageConfig::Raft(raft) => raft.retry_join.as_slice(),
-        _ => &[],
+        StorageConfig::Raft(raft) => raft.all_join_blocks().collect(),
+        _ => Vec::new(),
     };
-    let joins = joins.iter().filter_map(|stanza| stanza.leader_client_key_file.as_deref());
+    let joins = joins.into_iter().filter_map(|stanza| stanza.leader_client_key_file.as_deref());
     let seals = config.seals.iter().flat_map(|stanza| match &stanza.kind {
         SealStanzaKind::Pkcs11(token) => vec![token.pin.file()],
         SealStanzaKind::AwsKms(kms) => {
@@ -49,6 +49,14 @@ fn secret_files(config: &ServerConfig) -> Vec<&Path> {
         }
         SealStanzaKind::Transit(transit) => {
             vec![transit.token.as_ref().and_then(SecretSource::file), transit.tls_client_key.as_deref()]
+        }
+        SealStanzaKind::AzureKeyVault(azure) => match &azure.credentials {
+            AzureCredentials::Application { source, .. } => vec![source.file()],
+            AzureCredentials::Managed(_) => vec![],
+        },
+        SealStanzaKind::GoogleKms(kms) => vec![kms.credentials.as_ref().and_then(|own| own.json.file())],
+        SealStanzaKind::Static(keys) => {
+            vec![keys.current.source.file(), keys.previous.as_ref().and_then(|key| key.source.file())]
         }
         SealStanzaKind::Shamir | SealStanzaKind::File(_) => vec![],
     });

@@ -166,8 +166,8 @@ async fn a_data_directory_of_vault_is_refused_and_unchanged() {
 }
 
 #[tokio::test]
-async fn a_node_with_only_auto_join_says_why_it_is_alone() {
-    let block = "retry_join { auto_join = \"provider=k8s\" }";
+async fn a_node_with_an_unknown_provider_says_why_it_is_alone() {
+    let block = "retry_join { auto_join = \"provider=gce\" }";
     let cluster = prepared(|_, config| config.storage_lines.push(block.into())).await;
     cluster.at(0).start().await.unwrap();
     let warnings = cluster.at(0).seal_status().await.unwrap()["warnings"].to_string();

@@ -3,6 +3,7 @@
 
 mod auto_unseal;
 mod break_glass;
+mod clouds;
 mod cluster_unseal;
 pub mod hsm;
 mod hsm_tokens;
