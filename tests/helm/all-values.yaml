@@ -135,7 +135,7 @@ server:
         storage "raft" {
           path = "/vault/data"
         }
-        # seal "gcpckms" {}
+        # seal "ocikms" {}
         service_registration "kubernetes" {}
   serviceAccount:
     create: true

@@ -94,8 +94,8 @@
 - {{ $source }} has {{ with $settings.storage }}storage "{{ . }}"{{ else }}no storage{{ end }}, which cannot work here. Use storage "raft".
 {{- end }}
 {{- range $settings.seals }}
-{{- if has . (list "azurekeyvault" "gcpckms" "ocikms" "alicloudkms" "kmip" "static") }}
-- The seal "{{ . }}" is not supported. Use awskms, transit or pkcs11, or remove it to use unseal keys.
+{{- if has . (list "ocikms" "alicloudkms" "kmip") }}
+- The seal "{{ . }}" is not supported. Use awskms, azurekeyvault, gcpckms, static, transit or pkcs11, or remove it to use unseal keys.
 {{- end }}
 {{- end }}
 {{- if regexMatch `service_registration"?[\s:=\[{]+"?consul` $settings.code }}
@@ -151,8 +151,8 @@
 - {{ $path }}: another mode is enabled
 {{- end }}
 {{- end }}
-{{- if regexMatch `\bauto_join\b` $settings.code }}
-- auto_join in {{ $settings.source }}: name each pod with leader_api_addr, or run `keystead operator raft join`
+{{- if and (regexMatch `\bauto_join\b` $settings.code) (not (regexMatch `provider\W+(k8s|aws)\b` $settings.code)) }}
+- auto_join in {{ $settings.source }}: use provider=k8s, or name each pod with leader_api_addr
 {{- end }}
 {{- if and (include "keystead.hasMonitor" .) (not .Values.serverTelemetry.serviceMonitor.authorization) (not (contains "unauthenticated_metrics_access" $settings.code)) }}
 - serverTelemetry.serviceMonitor: it needs `authorization`, or unauthenticated_metrics_access in the listener

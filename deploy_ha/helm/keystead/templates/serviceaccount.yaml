@@ -27,6 +27,12 @@ rules:
       - {{ $fullname }}-{{ . }}
       {{- end }}
     verbs: [patch]
+  {{- if regexMatch `\bauto_join\b` (include "keystead.settings" . | fromYaml).code }}
+  # With `auto_join`, it also searches for the other pods.
+  - apiGroups: [""]
+    resources: [pods]
+    verbs: [list]
+  {{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
