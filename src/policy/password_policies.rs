@@ -15,7 +15,7 @@ use crate::{
     barrier::MountId,
     config::hcl,
     logical::{ApiError, HandlerResult, Request, ResponseBody, json, record::record},
-    secret::fill_random,
+    secret::{SecretString, fill_random},
     state::{Transaction, blocking_if},
 };
 
@@ -202,15 +202,18 @@ pub(crate) fn list(request: &Request, txn: &mut Transaction) -> HandlerResult {
 pub(crate) fn read(request: &Request, txn: &mut Transaction) -> HandlerResult {
     let (name, generate) = name_of(request)?;
     let text = load(name, txn)?.ok_or(ApiError::NotFound)?;
-    let (field, value) = if generate {
-        let policy = PasswordPolicy::parse(&text);
-        let policy =
-            policy.map_err(|error| ApiError::internal("parsing a stored password policy", &error))?;
-        ("password", policy.generate()?)
-    } else {
-        ("policy", text)
-    };
+    let (field, value) = if generate { ("password", generate_from(&text)?) } else { ("policy", text) };
     Ok(ResponseBody::data(json::object([(field, Value::from(value))])))
+}
+
+/// Generates a password by the policy with this name. `None` if there is no such policy.
+pub(crate) fn generate(name: &str, txn: &mut Transaction) -> Result<Option<SecretString>, ApiError> {
+    load(name, txn)?.map(|text| generate_from(&text).map(SecretString::new)).transpose()
+}
+
+fn generate_from(text: &str) -> Result<String, ApiError> {
+    let policy = PasswordPolicy::parse(text);
+    policy.map_err(|error| ApiError::internal("parsing a stored password policy", &error))?.generate()
 }
 
 /// Stores a password policy.
