@@ -208,6 +208,40 @@ impl Session {
         parse(&self.call(method, path, &[], body)?)
     }
 
+    /// Runs a future on the runtime of this session. It can call [`Session::send_within`].
+    pub fn block_on<T>(&self, future: impl Future<Output = T>) -> T {
+        self.runtime.block_on(future)
+    }
+
+    /// As [`Session::send`], with a time limit and without blocking. If a node hangs or cannot serve,
+    /// the next request goes to another address.
+    ///
+    /// # Errors
+    /// As [`Session::call`].
+    pub async fn send_within(
+        &self,
+        limit: Duration,
+        method: &str,
+        path: &str,
+        body: Option<&Value>,
+    ) -> Result<Envelope, RequestError> {
+        let (address, target) = (self.client.address(), target(path, &[]));
+        let body = body.map(|body| wiped_body(Zeroizing::new(body.to_string())));
+        let request = Box::pin(self.client.request(method, &target, body, &self.extra.headers));
+        let error = match tokio::time::timeout(limit, request).await {
+            Err(_) => RequestError::Unreadable(format!("{address} did not answer in time")),
+            Ok(Err(error)) => RequestError::Client(error),
+            Ok(Ok(response)) => match self.error_of(method, &response) {
+                Some(error) => error,
+                None => return parse(&response).map(Option::unwrap_or_default),
+            },
+        };
+        if matches!(error.status(), None | Some(502..)) {
+            self.client.skip_address(address);
+        }
+        Err(error)
+    }
+
     /// Sends a JSON merge patch (RFC 7396). Returns `None` if the response has no body.
     ///
     /// # Errors

@@ -2,7 +2,7 @@
 
 use std::{process::Stdio, time::Duration};
 
-use axum::Router;
+use axum::{Router, http::StatusCode, routing::put};
 use keystead_chaos::{Cli, skip};
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::{net::TcpListener, process::Command, time::timeout};
@@ -19,14 +19,36 @@ async fn listen() -> (TcpListener, String) {
 }
 
 #[tokio::test]
-async fn secret_with_a_lease_is_refused() {
+async fn renewal_passes_a_sealed_and_a_hanging_node() {
+    let lease = async || r#"{"lease_id":"a/1","lease_duration":12,"renewable":true,"data":{"A":"1"}}"#;
+    let sealed =
+        Router::new().route("/v1/sys/leases/renew", put(StatusCode::SERVICE_UNAVAILABLE)).fallback(lease);
+    let hanging = Router::new().fallback(std::future::pending::<()>);
+    let healthy = Router::new().fallback((StatusCode::BAD_REQUEST, r#"{"errors":["lease not found"]}"#));
+    let mut addresses = Vec::new();
+    for router in [sealed, hanging, healthy] {
+        let (listener, _) = listen().await;
+        addresses.push(format!("http://{}", listener.local_addr().unwrap()));
+        tokio::spawn(async { axum::serve(listener, router).await });
+    }
+    let (home, address) = (tempfile::tempdir().unwrap(), format!("-address={}", addresses.join(",")));
+    let cli = Cli::new(BINARY.as_ref(), home.path());
+    let output = cli.run(&["run", &address, "-secret=db/creds/app", "--", "sleep", "60"]).await.unwrap();
+    assert!(output.code == 2 && output.stderr.contains("was revoked: lease not found"), "{output:?}");
+}
+
+#[tokio::test]
+async fn program_is_stopped_at_the_maximum_ttl() {
     let (listener, address) = listen().await;
-    let router = Router::new().fallback(async || r#"{"lease_id":"db/creds/app/1","data":{"A":"1"}}"#);
+    let lease = async || r#"{"lease_id":"a/1","lease_duration":6,"renewable":true,"data":{"A":"1"}}"#;
+    let capped = async || r#"{"lease_id":"a/1","lease_duration":0,"renewable":true}"#;
+    let router = Router::new().route("/v1/sys/leases/renew", put(capped)).fallback(lease);
     tokio::spawn(async { axum::serve(listener, router).await });
     let home = tempfile::tempdir().unwrap();
     let cli = Cli::new(BINARY.as_ref(), home.path());
-    let output = cli.run(&["run", &address, "-secret=db/creds/app", "--", "true"]).await.unwrap();
-    assert!(output.code == 2 && output.stderr.contains("has a lease"), "{output:?}");
+    let output = cli.run(&["run", &address, "-secret=db/creds/app", "--", "sleep", "60"]).await.unwrap();
+    let message = "Stopping \"sleep\", because the lease of db/creds/app reaches its maximum TTL.";
+    assert!(output.code == 2 && output.stderr.starts_with(message), "{output:?}");
 }
 
 #[tokio::test]

@@ -94,6 +94,13 @@ impl Client {
         self.config.addresses().nth(current).unwrap_or(&self.config.address)
     }
 
+    /// Makes later requests begin with the address after `failed`, a result of [`address`](Self::address).
+    pub fn skip_address(&self, failed: &Address) {
+        if let Some(index) = self.config.addresses().position(|address| std::ptr::eq(address, failed)) {
+            self.current.store((index + 1) % self.config.addresses().count(), Ordering::Relaxed);
+        }
+    }
+
     /// The token that every request carries.
     pub fn token(&self) -> Option<&Token> {
         self.config.token.as_ref()

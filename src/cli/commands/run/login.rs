@@ -5,9 +5,9 @@ use keystead_client::POD_TOKEN_FILE;
 use serde_json::Value;
 use zeroize::Zeroizing;
 
-use super::super::logical::trim_path;
+use super::{super::logical::trim_path, leases::has_ended};
 use crate::{
-    cli::{Context, Error, Invocation, Outcome, Session, flags},
+    cli::{Context, Error, Invocation, Outcome, Session, Ui, flags},
     client::Token,
     logical::json,
 };
@@ -32,14 +32,14 @@ pub fn with_session<T>(
     invocation: &mut Invocation<'_, '_>,
     flags: &LoginFlags,
     secrets: usize,
-    read: impl FnOnce(&Session) -> Outcome<T>,
+    read: impl FnOnce(&Session, &mut Ui<'_>) -> Outcome<T>,
 ) -> Outcome<T> {
     check_flags(flags)?;
     let logs_in = flags.method != "token";
     let mut session = if logs_in { Session::with_token(invocation, None)? } else { invocation.session()? };
     session.disable_wrapping();
     if !logs_in {
-        return read(&session);
+        return read(&session, invocation.ui);
     }
     let path = invocation.settings().text(&flags.path, "LOGIN_MOUNT").unwrap_or(&flags.method);
     let mut body = login_body(invocation, flags)?;
@@ -53,12 +53,13 @@ pub fn with_session<T>(
         return Err(Error::new(text).with_code(2));
     };
     session.replace_token(Token::new(token));
-    let outcome = read(&session);
+    let outcome = read(&session, invocation.ui);
     // A batch token cannot be revoked, and a token with few uses ends with its last use.
     let may_be_used_up = auth("num_uses").as_u64().is_some_and(|uses| (1..=secrets as u64).contains(&uses));
     if auth("token_type") != "batch"
         && let Err(error) = session.send("PUT", "auth/token/revoke-self", None)
         && !(may_be_used_up && error.status() == Some(403))
+        && !has_ended(&error)
     {
         invocation.ui.warn(&format!(
             "WARNING! The token of this login stays valid until it expires, because auth/token/revoke-self failed: {}",

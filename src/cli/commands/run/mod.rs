@@ -1,8 +1,11 @@
 //! `run`: starts a program with the fields of secrets as environment variables.
 //!
 //! The program replaces this process (`exec`). So it gets signals directly, its exit status is that
-//! of the command, and no process with the credentials remains.
+//! of the command, and no process with the credentials remains. Only if a secret has a lease, this
+//! process stays: the program is its [`child`], and it renews and revokes the [`leases`].
 
+mod child;
+mod leases;
 mod login;
 mod variables;
 
@@ -10,17 +13,20 @@ use std::{
     io::{self, ErrorKind},
     os::unix::process::CommandExt as _,
     process,
+    sync::atomic::{AtomicBool, Ordering},
 };
 
 use serde_json::{Map, Value};
 use tokio::signal::unix::{SignalKind, signal};
 
-use self::{login::LoginFlags, variables::Variables};
+use self::{child::Child, leases::Lease, login::LoginFlags, variables::Variables};
 use super::{
     kv::SecretLocation,
     logical::{no_value, secret_path},
 };
-use crate::cli::{Command, Error, Invocation, Outcome, RequestError, RequestMode, Session, WithFlags, flags};
+use crate::cli::{
+    Command, Error, Invocation, Outcome, RequestError, RequestMode, Session, Ui, WithFlags, exit, flags,
+};
 
 /// Definition of the `run` command.
 pub const COMMANDS: &[Command] = &[Command {
@@ -31,11 +37,17 @@ pub const COMMANDS: &[Command] = &[Command {
             has the name of the field. If a secret cannot be read, COMMAND does not start. COMMAND does not \
             get VAULT_TOKEN or the variables of the login.\n\n    $ {program} run -secret=secret/app -- \
             ./server\n\nWith -method, the command logs in first, and revokes that token before COMMAND \
-            starts:\n\n    $ {program} run -method=kubernetes -role=app -secret=secret/app -- ./server",
+            starts:\n\n    $ {program} run -method=kubernetes -role=app -secret=secret/app -- ./server\n\n\
+            If a secret has a lease, such as database/creds/app, the lease and the token are renewed while \
+            COMMAND runs. The lease and the token of a login are revoked afterwards. COMMAND is stopped when \
+            they cannot be renewed any more.",
     takes_command: true,
     run: Some(&WithFlags(run)),
     ..Command::DEFAULT
 }];
+
+/// Whether signals go to a child, so that [`exit_on_signal`] no longer applies.
+static FORWARDS_SIGNALS: AtomicBool = AtomicBool::new(false);
 
 flags! {
     struct RunFlags {
@@ -57,21 +69,56 @@ fn run(invocation: &mut Invocation<'_, '_>, flags: &RunFlags) -> Outcome {
     if process::id() == 1 {
         exit_on_signal().map_err(|error| format!("Cannot install the signal handlers: {error}"))?;
     }
-    let variables = login::with_session(invocation, &flags.login, names.len(), |session| {
-        let mut variables = Variables::default();
-        for name in &names {
-            variables.add(name, read(session, name)?)?;
-        }
-        Ok(variables)
-    })?;
-    let (program, arguments) = invocation.args.split_first().expect("the parser requires a command");
+    let words = invocation.args.to_vec();
+    let (program, arguments) = words.split_first().expect("the parser requires a command");
     let mut command = process::Command::new(program);
-    variables.apply_to(&mut command);
-    Err(start_error(program, &command.args(arguments).exec()))
+    command.args(arguments);
+    let unstarted = login::with_session(invocation, &flags.login, names.len(), |session, ui| {
+        let mut leases = Vec::new();
+        let outcome = match read_all(session, &names, &mut leases).map(|all| all.apply_to(&mut command)) {
+            Ok(()) if leases.is_empty() => return Ok(Some(command)),
+            Ok(()) => session.block_on(supervise(session, ui, command, &mut leases)),
+            Err(error) => Err(error),
+        };
+        for warning in session.block_on(leases::revoke_all(session, &leases)) {
+            ui.warn(&warning);
+        }
+        outcome.map(|()| None)
+    })?;
+    unstarted.map_or(Ok(()), |mut command| Err(start_error(program, &command.exec())))
+}
+
+/// Runs the program as a child, for as long as the leases and the token can be renewed.
+async fn supervise(
+    session: &Session,
+    ui: &mut Ui<'_>,
+    command: process::Command,
+    leases: &mut Vec<Lease>,
+) -> Outcome {
+    leases.extend(Lease::of_token(session).await?);
+    let program = command.get_program().to_string_lossy().into_owned();
+    FORWARDS_SIGNALS.store(true, Ordering::Relaxed);
+    let mut child = Child::start(command).map_err(|error| start_error(&program, &error))?;
+    let reason = tokio::select! {
+        code = child.wait() => return exit(code),
+        reason = leases::keep_all(session, leases) => reason,
+    };
+    ui.error(&format!("Stopping {program:?}, because {reason}. Start the command again to get new secrets."));
+    child.stop().await;
+    exit(2)
+}
+
+/// Reads the secrets. Their leases are added to `leases`, also after an error.
+fn read_all(session: &Session, names: &[String], leases: &mut Vec<Lease>) -> Outcome<Variables> {
+    let mut variables = Variables::default();
+    for name in names {
+        variables.add(name, read(session, name, leases)?)?;
+    }
+    Ok(variables)
 }
 
 /// Returns the fields of the latest version of a secret. There is at least one.
-fn read(session: &Session, name: &str) -> Outcome<Map<String, Value>> {
+fn read(session: &Session, name: &str, leases: &mut Vec<Lease>) -> Outcome<Map<String, Value>> {
     let failed = |error: RequestError| {
         let lacks_token = error.status() == Some(403) && session.token().is_none();
         let advice = "There is no token. Set VAULT_TOKEN, or log in with -method.";
@@ -80,11 +127,9 @@ fn read(session: &Session, name: &str) -> Outcome<Map<String, Value>> {
     };
     let unusable = |why: &str| Err(Error::new(format!("Cannot use {name}: {why}")).with_code(2));
     let location = SecretLocation::find(session, name.to_owned(), None).map_err(failed)?;
-    let path = location.path("data");
+    let (path, requested) = (location.path("data"), tokio::time::Instant::now());
     let secret = session.read(&path, &[]).map_err(failed)?.ok_or_else(|| no_value(&path))?;
-    if secret.field("lease_id").is_some_and(|id| id != "") {
-        return unusable("it has a lease, and would expire while the program runs. Read it in the program.");
-    }
+    leases.extend(Lease::of_secret(name, &secret, requested));
     let mut fields = secret.data.ok_or_else(|| no_value(&path))?;
     if location.versioned {
         let Some(Value::Object(data)) = fields.remove("data") else {
@@ -115,7 +160,7 @@ fn start_error(program: &str, error: &io::Error) -> Error {
     Error::new(format!("Cannot start {program:?}: {error}. {remedy}")).with_code(code)
 }
 
-/// Makes SIGINT and SIGTERM end this process, until `exec` removes the handlers.
+/// Makes SIGINT and SIGTERM end this process, until the program starts.
 ///
 /// The first process of a container gets only signals that it handles. Without this, a container
 /// that is stopped while it waits for the vault would still start the program.
@@ -125,7 +170,9 @@ fn exit_on_signal() -> io::Result<()> {
         let mut signals = runtime.block_on(async { signal(kind) })?;
         runtime.spawn(async move {
             signals.recv().await;
-            process::exit(128 + kind.as_raw_value());
+            if !FORWARDS_SIGNALS.load(Ordering::Relaxed) {
+                process::exit(128 + kind.as_raw_value());
+            }
         });
     }
     std::thread::Builder::new().spawn(move || runtime.block_on(std::future::pending::<()>())).map(drop)
