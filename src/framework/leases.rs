@@ -7,16 +7,16 @@ use tokio::time::{Instant, sleep_until};
 
 use super::{EngineRequest, MountView};
 use crate::{
-    lease::secret::{LeaseTerms, SecretLease, Stage},
+    lease::secret::{self, LeaseTerms, SecretLease, Stage},
     logical::{ApiError, HandlerResult, Logical, ResponseBody, record::Record},
-    state::Transaction,
+    state::{Transaction, blocking_if},
     token::token_hash,
 };
 
 /// Time from the intent until the call that creates a secret is cancelled.
-const CALL_TIMEOUT: Duration = Duration::from_secs(30);
+pub const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time from the intent until a cancelled call has no more effect, in milliseconds.
-const SETTLE_MS: u64 = 90_000;
+pub const SETTLE_MS: u64 = 90_000;
 
 /// A function that says whether a lease and its token are valid.
 pub type LeaseCheck<'a> = &'a (dyn Fn(&SecretLease, &mut Transaction) -> Result<bool, ApiError> + Sync);
@@ -66,8 +66,8 @@ impl MountView<'_> {
     where
         F: Future<Output = Result<Map<String, Value>, CallError>> + Send + 'static,
     {
-        if let Some(creation) = self.try_prepared() {
-            return self.complete(request, creation);
+        if let Some(response) = self.complete_lease(request) {
+            return response;
         }
         let mut lease = self.new_lease(request, terms, secret)?;
         lease.extend(0, request.limits, self.now_ms())?;
@@ -75,6 +75,22 @@ impl MountView<'_> {
         lease.schedule(lease.unsettled_until_ms, self.txn)?;
         let (key, call) = (lease.key().to_owned(), call_until(Instant::now() + CALL_TIMEOUT, create(&lease)));
         Err(self.commit_and_call(async { Creation(key, call.await) }))
+    }
+
+    /// Returns the response in the run after [`lease_after_call`](Self::lease_after_call).
+    ///
+    /// A handler that calls it first stores the result even if its role was deleted meanwhile.
+    pub fn complete_lease(&mut self, request: &EngineRequest<'_>) -> Option<HandlerResult> {
+        self.try_prepared().map(|creation| self.complete(request, creation))
+    }
+
+    /// Whether a lease of the mount has this server in its terms. It reads all of them.
+    pub fn has_leases_at(&mut self, server: &str) -> Result<bool, ApiError> {
+        let (folder, mut found) = ([secret::BY_MOUNT, &self.mount.id.to_string()], false);
+        blocking_if(true, || {
+            secret::for_each(&folder, self.txn, |lease| found |= lease.terms.server == server)
+        })?;
+        Ok(found)
     }
 
     /// Reads the record that the engine has stored with a lease.
@@ -86,6 +102,12 @@ impl MountView<'_> {
     pub fn is_lease_valid(&mut self, request: &EngineRequest<'_>, lease_id: &str) -> Result<bool, ApiError> {
         let found = SecretLease::find(lease_id, self.txn)?.zip(request.lease_check);
         found.map_or(Ok(false), |(lease, check)| check(&lease, self.txn))
+    }
+
+    /// Whether a lease was issued [before the latest recovery](Self::is_before_recovery).
+    pub fn is_lease_before_recovery(&mut self, lease_id: &str) -> Result<bool, ApiError> {
+        SecretLease::find(lease_id, self.txn)?
+            .map_or(Ok(false), |lease| self.is_before_recovery(lease.issued_ms))
     }
 
     fn new_lease(
@@ -140,7 +162,7 @@ impl MountView<'_> {
 }
 
 /// Awaits a call. It makes no further step after the deadline, also in a process that was paused.
-async fn call_until<T>(
+pub async fn call_until<T>(
     deadline: Instant,
     call: impl Future<Output = Result<T, CallError>>,
 ) -> Result<T, CallError> {

@@ -1,10 +1,11 @@
 //! Cache of values that are expensive to build from their records, such as parsed keys.
 
-use std::{any::Any, sync::Arc};
+use std::{any::Any, collections::HashMap, sync::Arc};
 
 use keystead_storage::{Cache, RecordKey, Version};
+use parking_lot::Mutex;
 
-use super::{Transaction, record_key};
+use super::{MountTable, Transaction, record_key};
 use crate::{
     barrier::MountId,
     logical::{ApiError, record::Record},
@@ -32,11 +33,17 @@ pub trait Cacheable: Sized + Send + Sync + 'static {
 /// Cache of [`Cacheable`] values, bounded in memory. An entry is valid for one version of its record.
 ///
 /// Versions never repeat, not even after a restore, so a value is never stale.
-pub struct ParsedCache(Cache<RecordKey, (Version, Arc<dyn Any + Send + Sync>)>);
+pub struct ParsedCache {
+    values: Cache<RecordKey, Entry>,
+    /// The values of [`keep`](Self::keep), which are never evicted.
+    kept: Mutex<HashMap<(MountId, RecordKey), Entry>>,
+}
+
+type Entry = (Version, Arc<dyn Any + Send + Sync>);
 
 impl Default for ParsedCache {
     fn default() -> Self {
-        Self(Cache::new(MAX_BYTES))
+        Self { values: Cache::new(MAX_BYTES), kept: Mutex::default() }
     }
 }
 
@@ -49,7 +56,7 @@ impl ParsedCache {
         txn: &mut Transaction,
     ) -> Result<Option<Arc<T>>, ApiError> {
         let key = record_key(txn.barrier(), mount, path)?;
-        if let Some((version, value)) = self.0.get(&key)
+        if let Some((version, value)) = self.values.get(&key)
             && !txn.has_written(&key)
             && txn.version(&key)? == Some(version)
             && let Ok(value) = value.downcast()
@@ -63,18 +70,54 @@ impl ParsedCache {
         // A write of this transaction has no version yet, and other requests must not see it.
         if let Some(version) = version {
             let memory_bytes = OVERHEAD_BYTES + key.as_bytes().len() + value.memory_bytes(bytes.len());
-            self.0.insert(key, (version, value.clone()), memory_bytes);
+            self.values.insert(key, (version, value.clone()), memory_bytes);
         }
         Ok(Some(value))
     }
 
+    /// Like [`get`](Self::get), but all callers share one value, until [`drop_unused`](Self::drop_unused).
+    pub fn keep<T: Cacheable>(
+        &self,
+        mount: MountId,
+        path: &[&str],
+        txn: &mut Transaction,
+    ) -> Result<Option<Arc<T>>, ApiError> {
+        let key = (mount, record_key(txn.barrier(), mount, path)?);
+        let Some((bytes, version)) = txn.get_versioned(mount, path, T::Stored::KIND)? else {
+            return Ok(None);
+        };
+        let mut kept = self.kept.lock();
+        let known = kept.get(&key).filter(|(known, _)| Some(*known) == version);
+        if let Some(value) = known.and_then(|(_, value)| Arc::clone(value).downcast().ok()) {
+            return Ok(Some(value));
+        }
+        let value = Arc::new(T::parse(T::Stored::from_bytes(&bytes)?)?);
+        if let Some(version) = version {
+            kept.insert(key, (version, value.clone()));
+        }
+        Ok(Some(value))
+    }
+
+    /// Whether there is a value of [`keep`](Self::keep).
+    pub fn keeps_any(&self) -> bool {
+        !self.kept.lock().is_empty()
+    }
+
+    /// Drops the kept values whose record has changed, or whose mount is not enabled.
+    pub fn drop_unused(&self, table: &MountTable, txn: &mut Transaction) {
+        self.kept.lock().retain(|(mount, key), (version, _)| {
+            table.mounts.iter().any(|enabled| enabled.id == *mount) && txn.version(key) == Ok(Some(*version))
+        });
+    }
+
     /// Drops the values of changed records, so that deleted secrets do not stay in memory.
     pub fn invalidate(&self, changed: &[RecordKey]) {
-        changed.iter().for_each(|key| self.0.remove(key));
+        changed.iter().for_each(|key| self.values.remove(key));
     }
 
     /// Drops all values.
     pub fn clear(&self) {
-        self.0.clear();
+        self.values.clear();
+        self.kept.lock().clear();
     }
 }

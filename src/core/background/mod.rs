@@ -47,6 +47,7 @@ impl Core {
         let has_more = run_step("garbage_collection", self.garbage_collection_step()).await
             | run_step("leases", self.lease_step()).await
             | run_step("lease_review", self.lease_review_step()).await
+            | run_step("connections", async { self.close_unused_connections() }).await
             | run_step("tasks", self.task_step()).await;
         let has_more = has_more
             || run_step("recount", self.recount_step()).await
@@ -55,12 +56,28 @@ impl Core {
         Ok(if has_more { Progress::More } else { Progress::Done })
     }
 
-    /// Returns the time until the next step if there is no work. Leases of secrets need a short one.
+    /// Returns the time until the next step if there is no work.
+    ///
+    /// Leases of secrets and rotations of database passwords need a short one.
     pub fn idle_time(&self) -> Duration {
-        let leases = self.open().and_then(|(unsealed, replica)| {
-            Transaction::begin(&unsealed.barrier, &*replica).count(MountId::VAULT, &[secret::ALL])
+        let is_urgent = self.open().and_then(|(unsealed, replica)| {
+            let mut txn = Transaction::begin(&unsealed.barrier, &*replica);
+            let table = self.mounts.table(&unsealed.barrier, &mut txn)?;
+            let has_database = table.mounts.iter().any(|mount| mount.engine == "database");
+            Ok(has_database || txn.count(MountId::VAULT, &[secret::ALL])? > 0)
         });
-        Duration::from_secs(if leases.is_ok_and(|count| count > 0) { 1 } else { 5 })
+        Duration::from_secs(if is_urgent == Ok(true) { 1 } else { 5 })
+    }
+
+    /// Drops the pools of changed records and of disabled mounts. Every node does this.
+    fn close_unused_connections(&self) -> Result<Progress, ApiError> {
+        let (unsealed, replica) = self.open()?;
+        if unsealed.parsed.keeps_any() {
+            let mut txn = Transaction::begin(&unsealed.barrier, &*replica);
+            let mounts = self.mounts.table(&unsealed.barrier, &mut txn)?;
+            unsealed.parsed.drop_unused(&mounts, &mut txn);
+        }
+        Ok(Progress::Done)
     }
 
     /// Proposes an entry of background work under its locks, so that it disturbs no request.
