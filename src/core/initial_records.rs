@@ -48,7 +48,12 @@ pub fn root_token_writes(
 ) -> Result<Vec<Write>, ApiError> {
     let hash = token::token_hash(&unsealed.token_key, root_token)
         .ok_or_else(|| ApiError::invalid("the root token must be printable text"))?;
-    let records = token::records(hash, &TokenRecord::root(now_ms), OLDEST_LEVEL)?;
+    let mut record = TokenRecord::root(now_ms);
+    // Vault has this name for the token of `-dev-root-token-id`. The names of database users show it.
+    if !root_token.expose().starts_with("hvs.") {
+        record.display_name = "token".to_owned();
+    }
+    let records = token::records(hash, &record, OLDEST_LEVEL)?;
     let sealed = records.into_iter().map(|put| {
         let path: Vec<&str> = put.path.iter().map(String::as_str).collect();
         seal_record(&unsealed.barrier, MountId::VAULT, &path, put.kind, &put.value)
