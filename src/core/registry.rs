@@ -4,8 +4,15 @@ use super::sys::mount_settings;
 use crate::{
     auth,
     engines::{
-        cubbyhole::Cubbyhole, identity::IdentityEngine, kv_v1::KvV1, kv_v2::KvV2, pki::Pki, ssh::Ssh,
-        totp::TotpEngine, transit::Transit,
+        cubbyhole::Cubbyhole,
+        database::{self, Database},
+        identity::IdentityEngine,
+        kv_v1::KvV1,
+        kv_v2::KvV2,
+        pki::Pki,
+        ssh::Ssh,
+        totp::TotpEngine,
+        transit::Transit,
     },
     framework::{Access, AuthMethod, Engine, EngineRoute, help, route},
     logical::{ApiError, Operation, record::upgrade_needed},
@@ -14,7 +21,7 @@ use crate::{
 
 /// All secrets engines.
 pub const ENGINES: &[&dyn Engine] =
-    &[&Cubbyhole, &IdentityEngine, &KvV1, &KvV2, &Pki, &Ssh, &TotpEngine, &Transit];
+    &[&Cubbyhole, &Database, &IdentityEngine, &KvV1, &KvV2, &Pki, &Ssh, &TotpEngine, &Transit];
 
 /// Engines that unit tests can enable. They are not in the plugin catalog.
 const TEST_ENGINES: &[&dyn Engine] = &[
@@ -43,7 +50,7 @@ pub const AUTH_METHODS: &[&dyn AuthMethod] = &[
 pub const BUILT_IN: [&str; 4] = ["cubbyhole", "identity", "system", "token"];
 
 /// Vault's other secrets engines. An error message names them.
-const MISSING_ENGINES: &str = "ad alicloud aws azure consul database gcp gcpkms keymgmt kmip kubernetes ldap mongodbatlas nomad openldap rabbitmq terraform transform";
+const MISSING_ENGINES: &str = "ad alicloud aws azure consul gcp gcpkms keymgmt kmip kubernetes ldap mongodbatlas nomad openldap rabbitmq terraform transform";
 
 /// Vault's other auth methods. An error message names them.
 const MISSING_METHODS: &str = "alicloud aws azure cf gcp github kerberos oci okta pcf radius saml";
@@ -110,7 +117,7 @@ pub fn plugins() -> impl Iterator<Item = (&'static str, &'static str)> {
         ENGINES.iter().map(|engine| ("secret", engine.description().type_name)).collect();
     secret.retain(|(_, name)| !BUILT_IN.contains(name));
     secret.dedup();
-    auth.chain(secret)
+    auth.chain(database::PLUGINS.map(|name| ("database", name))).chain(secret)
 }
 
 /// Finds the secrets engine of a type such as `kv`, for a new mount.

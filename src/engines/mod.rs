@@ -4,6 +4,7 @@
 //! `CONTRIBUTING.md` has a complete example.
 
 pub mod cubbyhole;
+pub mod database;
 #[cfg(test)]
 pub mod example;
 pub mod identity;

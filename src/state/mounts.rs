@@ -217,8 +217,9 @@ impl MountEntry {
             "type": self.type_name,
             "uuid": self.id.to_string(),
         });
-        // As in Vault, only types that clients can enable have this status.
-        if !matches!(self.type_name.as_str(), "system" | "cubbyhole" | "identity" | "token" | "generic") {
+        // As in Vault, only types that clients can enable have this status, and `database` has none.
+        let without_status = ["system", "cubbyhole", "identity", "token", "generic", "database"];
+        if !without_status.contains(&self.type_name.as_str()) {
             json["deprecation_status"] = "supported".into();
         }
         json

@@ -147,10 +147,15 @@ async fn reload(call: NodeCall<'_>, fields: ReloadFields) -> HandlerResult {
 fn catalog() -> Map<String, Value> {
     let names = |kind| plugins().filter(|plugin| plugin.0 == kind).map(|plugin| plugin.1).collect::<Vec<_>>();
     let detailed: Vec<_> = plugins().map(described).collect();
-    [("auth", json!(names("auth"))), ("detailed", json!(detailed)), ("secret", json!(names("secret")))]
-        .map(named)
-        .into_iter()
-        .collect()
+    [
+        ("auth", json!(names("auth"))),
+        ("database", json!(names("database"))),
+        ("detailed", json!(detailed)),
+        ("secret", json!(names("secret"))),
+    ]
+    .map(named)
+    .into_iter()
+    .collect()
 }
 
 fn described((kind, name): (&str, &str)) -> Map<String, Value> {

@@ -1,0 +1,247 @@
+//! Calls to a database: a bounded pool of sessions, and the errors of a call.
+//!
+//! [`jobs`] has the steps that are the same in all databases, and [`postgres`] and [`mysql`] their SQL.
+//! The libraries keep copies of passwords in their buffers, which are not wiped.
+
+mod address;
+mod jobs;
+mod mysql;
+mod postgres;
+mod sql;
+mod tls;
+
+use std::{fmt::Display, sync::Arc, time::Duration};
+
+use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
+use tokio::{
+    sync::{Semaphore, SemaphorePermit},
+    time::{Instant, timeout, timeout_at},
+};
+
+use self::address::Address;
+pub use self::{
+    address::without_password,
+    jobs::{Account, Job},
+};
+use super::connection::{self, Connection};
+use crate::{framework::MountView, logical::ApiError, secret::SecretString, state::Cacheable};
+
+/// Maximum duration of a call. The database itself gives up a statement after 20 seconds.
+const CALL_TIMEOUT: Duration = Duration::from_secs(25);
+/// The part of that time in which the call must get a session.
+const SESSION_TIMEOUT: Duration = Duration::from_secs(15);
+/// Time in which an unused session must answer. Otherwise it is replaced.
+const PING_TIMEOUT: Duration = Duration::from_secs(3);
+/// Upper limit of `max_open_connections`.
+const MAX_SESSIONS: usize = 64;
+
+/// A kind of database.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Dialect {
+    /// PostgreSQL.
+    Postgres,
+    /// MySQL and MariaDB.
+    Mysql,
+}
+
+/// A failed call. Its text has no password.
+#[derive(Debug, Clone, thiserror::Error)]
+#[error("{message}")]
+pub struct Error {
+    /// What the call has changed.
+    pub kind: ErrorKind,
+    message: String,
+    /// The SQLSTATE of PostgreSQL, or the error number of MySQL. Empty for other errors.
+    code: String,
+}
+
+/// What a failed call has changed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ErrorKind {
+    /// Nothing, because the database has refused the user or the password.
+    LoginRefused,
+    /// Nothing, for another reason.
+    NoEffect,
+    /// The call has ended, and may have done a part of its work.
+    Failed,
+    /// The call may still be running, for less than a minute.
+    Unknown,
+}
+
+impl Error {
+    fn new(kind: ErrorKind, message: impl Display) -> Self {
+        Self { kind, message: message.to_string(), code: String::new() }
+    }
+
+    fn no_effect(message: impl Display) -> Self {
+        Self::new(ErrorKind::NoEffect, message)
+    }
+
+    fn context(self, context: impl Display) -> Self {
+        Self { message: format!("{context}: {}", self.message), ..self }
+    }
+
+    fn has_code(&self, codes: &[&str]) -> bool {
+        codes.contains(&self.code.as_str())
+    }
+}
+
+type Reply<'a, T = ()> = BoxFuture<'a, Result<T, Error>>;
+
+/// An open connection to a database.
+trait Session: Send {
+    /// Checks that the database still answers.
+    fn ping(&mut self) -> Reply<'_>;
+    /// Runs statements until one fails, in a transaction if the database can do that.
+    fn execute<'a>(&'a mut self, statements: &'a [SecretString]) -> Reply<'a>;
+    /// Returns the quoted names of the accounts of a user. MySQL has one for each host.
+    fn find<'a>(&'a mut self, account: &'a Account) -> Reply<'a, Vec<String>>;
+    /// Tells the sessions of a user to end. Returns whether there were any.
+    fn close_sessions<'a>(&'a mut self, name: &'a str) -> Reply<'a, bool>;
+    /// Refuses new logins of an account from [`find`](Self::find).
+    fn lock<'a>(&'a mut self, quoted: &'a str) -> Reply<'a>;
+    /// Drops such an account and its privileges, but no data.
+    fn drop_user<'a>(&'a mut self, quoted: &'a str) -> Reply<'a>;
+}
+
+/// A session, and the time of its login.
+type Opened = (Box<dyn Session>, Instant);
+
+/// The sessions of one version of a connection. They are opened when a call needs one.
+pub struct Pool {
+    /// The settings.
+    pub connection: Connection,
+    /// As in Vault, an invalid URL is an error only when it is used.
+    address: Result<Address, Error>,
+    permits: Semaphore,
+    idle: Mutex<Vec<Opened>>,
+    catalog_turn: Arc<Semaphore>,
+}
+
+impl Cacheable for Pool {
+    type Stored = Connection;
+
+    fn parse(connection: Connection) -> Result<Self, ApiError> {
+        Self::new(connection).map_err(super::failure)
+    }
+}
+
+impl Pool {
+    /// Creates an empty pool. Fails for an invalid certificate or key.
+    pub fn new(connection: Connection) -> Result<Self, String> {
+        tls::check(&connection)?;
+        let size = match connection.max_open_connections {
+            0 => 4,
+            size => usize::try_from(size).unwrap_or(MAX_SESSIONS).min(MAX_SESSIONS),
+        };
+        Ok(Self {
+            address: Address::parse(&connection),
+            connection,
+            permits: Semaphore::new(size),
+            idle: Mutex::default(),
+            catalog_turn: Arc::new(Semaphore::new(1)),
+        })
+    }
+
+    /// Returns this node's pool for the connection with this name.
+    pub fn of(name: &str, view: &mut MountView) -> Result<Arc<Self>, ApiError> {
+        view.connections(&["config", name])?.ok_or_else(|| connection::missing(name))
+    }
+
+    /// Returns the name of the vault's own user, also if only the URL has it.
+    pub fn user(&self) -> &str {
+        self.address.as_ref().map_or(&self.connection.username, |address| &address.user)
+    }
+
+    /// Returns the host and the port of the server, as the URL has them.
+    pub fn address(&self) -> [Option<String>; 2] {
+        ["host", "port"].map(|part| self.address.as_ref().ok()?.options.get(part).cloned())
+    }
+
+    /// Checks that the vault's own user has a working session.
+    pub async fn verify(&self) -> Result<(), Error> {
+        in_time(self.acquire()).await.map(drop)
+    }
+
+    /// Checks that a user can log in.
+    pub async fn check_login(&self, username: &str, password: &SecretString) -> Result<(), Error> {
+        in_time(self.connect(username, password)).await.map(drop)
+    }
+
+    /// Changes the password of a user. Without statements, it uses those of Vault.
+    pub async fn set_password(
+        &self,
+        username: &str,
+        password: &SecretString,
+        statements: &[String],
+    ) -> Result<(), Error> {
+        self.run(Job::SetPassword(password), &Account::new(username.to_owned(), &[]), statements).await
+    }
+
+    /// Does a job for a user, with the statements of a role.
+    ///
+    /// # Cancel safety
+    /// Only the session of a successful job is used again. Any other is closed.
+    pub async fn run(&self, job: Job<'_>, account: &Account, statements: &[String]) -> Result<(), Error> {
+        let deadline = Instant::now() + CALL_TIMEOUT;
+        let call = async {
+            let ((mut session, opened), _permit) = in_time(self.acquire()).await?;
+            let work = job.run(&mut *session, &self.connection, account, statements);
+            let late = |_| Error::new(ErrorKind::Unknown, "the database did not answer in time");
+            timeout_at(deadline, work).await.map_err(late)??;
+            let (mut idle, limit) = (self.idle.lock(), self.connection.max_idle_connections);
+            if limit == 0 || usize::try_from(limit).is_ok_and(|limit| idle.len() < limit) {
+                idle.push((session, opened));
+            }
+            Ok(())
+        };
+        let result: Result<(), Error> = call.await;
+        let (operation, outcome) = (job.name(), if result.is_ok() { "ok" } else { "error" });
+        metrics::counter!("keystead_database_calls_total", "operation" => operation, "result" => outcome)
+            .increment(1);
+        tracing::debug!(operation, user = account.name, outcome, "called a database");
+        result
+    }
+
+    async fn acquire(&self) -> Result<(Opened, SemaphorePermit<'_>), Error> {
+        let permit = self.permits.acquire().await.map_err(Error::no_effect)?;
+        let lifetime_s = u64::try_from(self.connection.max_connection_lifetime.0).unwrap_or(0);
+        let unused = self.idle.lock().pop();
+        if let Some((mut session, opened)) = unused
+            && (lifetime_s == 0 || opened.elapsed().as_secs() < lifetime_s)
+            && matches!(timeout(PING_TIMEOUT, session.ping()).await, Ok(Ok(())))
+        {
+            return Ok(((session, opened), permit));
+        }
+        let Address { user, password, .. } = self.address.as_ref().map_err(Error::clone)?;
+        let session = match (self.connect(user, password).await, &self.connection.next_password) {
+            (Err(Error { kind: ErrorKind::LoginRefused, .. }), Some(next)) => {
+                self.connect(user, next).await?
+            }
+            (result, _) => result?,
+        };
+        Ok(((session, Instant::now()), permit))
+    }
+
+    async fn connect(&self, user: &str, password: &SecretString) -> Result<Box<dyn Session>, Error> {
+        let address = self.address.as_ref().map_err(Error::clone)?;
+        let address = Address { user: user.to_owned(), password: password.clone(), ..address.clone() };
+        let result = match self.connection.dialect() {
+            Dialect::Postgres => {
+                Box::pin(postgres::connect(address, &self.connection, &self.catalog_turn)).await
+            }
+            Dialect::Mysql => Box::pin(mysql::connect(address, &self.connection)).await,
+        };
+        result.map_err(|error| {
+            let is_refused = error.has_code(&["28P01", "28000", "1045", "1698"]);
+            let kind = if is_refused { ErrorKind::LoginRefused } else { ErrorKind::NoEffect };
+            Error { kind, ..error }.context("failed to connect")
+        })
+    }
+}
+
+async fn in_time<T>(login: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
+    let late = "got no session in time; check the database, or raise max_open_connections";
+    timeout(SESSION_TIMEOUT, login).await.map_err(|_| Error::no_effect(late))?
+}

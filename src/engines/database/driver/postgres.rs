@@ -1,0 +1,217 @@
+//! Sessions with PostgreSQL.
+
+use std::{error::Error as _, sync::Arc, time::Duration};
+
+use postgres_protocol::escape::{escape_identifier, escape_literal};
+use tokio::{sync::Semaphore, task::AbortHandle};
+use tokio_postgres::{Client, Config, SimpleQueryMessage, error::Severity};
+use tokio_postgres_rustls::MakeRustlsConnect;
+
+use super::{Account, Address, Connection, Error, ErrorKind, Reply, Session, tls};
+use crate::secret::{SecretString, random_array};
+
+/// Starts a transaction that the server gives up in time, and whose strings have no escapes.
+const BEGIN: &str = "BEGIN; SET LOCAL statement_timeout = '20s'; SET LOCAL lock_timeout = '10s'; \
+    SET LOCAL idle_in_transaction_session_timeout = '25s'; SET LOCAL standard_conforming_strings = on";
+/// The options of the library. As in Vault, unknown ones are settings of the server.
+const CLIENT_OPTIONS: &str = "application_name channel_binding connect_timeout dbname host hostaddr keepalives \
+    keepalives_idle keepalives_interval load_balance_hosts port sslnegotiation target_session_attrs";
+/// Options of Vault's library that have no meaning here.
+const IGNORED_OPTIONS: &str = "client_encoding default_query_exec_mode description_cache_capacity \
+    prefer_simple_protocol sslsni statement_cache_capacity statement_cache_mode";
+/// The errors of a transaction that has collided with another. "tuple concurrently updated" is XX000.
+const CONFLICTS: [&str; 3] = ["XX000", "40001", "40P01"];
+const DIVISION_BY_ZERO: &str = "22012";
+const HAS_DEPENDENT_OBJECTS: &str = "2BP01";
+const INSUFFICIENT_PRIVILEGE: &str = "42501";
+
+struct Postgres {
+    client: Client,
+    socket_task: AbortHandle,
+    /// Of two transactions that change the privileges on an object, one fails. So they take turns.
+    catalog_turn: Arc<Semaphore>,
+}
+
+/// Opens a session.
+pub(super) async fn connect(
+    mut address: Address,
+    connection: &Connection,
+    catalog_turn: &Arc<Semaphore>,
+) -> Result<Box<dyn Session>, Error> {
+    let (ssl_mode, tls) = tls::for_postgres(&mut address, connection)?;
+    let (client, socket) = config(address)?.ssl_mode(ssl_mode).connect(MakeRustlsConnect::new(tls)).await?;
+    let socket_task = tokio::spawn(socket).abort_handle();
+    Ok(Box::new(Postgres { client, socket_task, catalog_turn: Arc::clone(catalog_turn) }))
+}
+
+fn config(mut address: Address) -> Result<Config, Error> {
+    let mut keywords = "application_name=keystead connect_timeout=5".to_owned();
+    let mut settings = address.take("options").unwrap_or_default();
+    address.options.entry("host".to_owned()).or_insert_with(|| "localhost".to_owned());
+    for (name, value) in &address.options {
+        let name = if name == "database" { "dbname" } else { name };
+        let value = value.replace('\\', r"\\").replace('\'', r"\'").replace(' ', r"\ ");
+        if CLIENT_OPTIONS.split(' ').any(|known| known == name) {
+            keywords += &format!(" {name}='{value}'");
+        } else if !IGNORED_OPTIONS.split(' ').any(|known| known == name) {
+            if name.starts_with("ssl") {
+                return Err(Error::no_effect(format!(
+                    "{name} is not supported; remove it from connection_url"
+                )));
+            }
+            settings += &format!(" -c {name}={value}");
+        }
+    }
+    let mut config: Config = keywords.parse()?;
+    config.user(&address.user).password(address.password.expose());
+    if !settings.is_empty() {
+        config.options(settings);
+    }
+    Ok(config)
+}
+
+impl Postgres {
+    async fn has_rows(&self, query: &str) -> Result<bool, Error> {
+        let messages = self.client.simple_query(query).await?;
+        Ok(messages.iter().any(|message| matches!(message, SimpleQueryMessage::Row(_))))
+    }
+
+    /// `COMMIT` is sent on its own, so statements that arrive after the call has ended change nothing.
+    async fn transaction(&self, statements: &[SecretString]) -> Result<(), Error> {
+        let mut turn = None;
+        self.client.batch_execute(BEGIN).await?;
+        for statement in statements {
+            if turn.is_none() && !changes_only_a_role(statement.expose()) {
+                turn = self.catalog_turn.acquire().await.ok();
+            }
+            self.client.batch_execute(statement.expose()).await?;
+        }
+        Ok(self.client.batch_execute("RESET ROLE; COMMIT").await?)
+    }
+
+    /// Returns statements that revoke the privileges of a role.
+    ///
+    /// `DROP OWNED` would also drop its tables. So if it owns any, the statement before divides by zero.
+    async fn statements_to_revoke_all(&self, role: &str) -> Result<Vec<SecretString>, Error> {
+        let id = format!("{}::regrole::oid", escape_literal(role));
+        let dependencies = format!(
+            "SELECT 1 FROM pg_catalog.pg_shdepend WHERE refobjid = {id} AND refclassid = 'pg_authid'::regclass::oid"
+        );
+        let mut statements = Vec::new();
+        if self.has_rows(&format!("{dependencies} LIMIT 1")).await? {
+            if !self.has_rows(&format!("SELECT 1 WHERE pg_catalog.pg_has_role({id}, 'USAGE')")).await? {
+                statements.push(format!("GRANT {role} TO CURRENT_USER").into());
+            }
+            let owned =
+                format!("{dependencies} AND deptype = 'o' AND classid <> 'pg_default_acl'::regclass::oid");
+            statements.push(format!("SELECT 1 / (NOT EXISTS ({owned}))::int; DROP OWNED BY {role}").into());
+        }
+        Ok(statements)
+    }
+
+    /// Runs a query with the rights of a user. The right `CREATEROLE` is enough for that.
+    async fn has_rows_as_member(&self, name: &str, query: &str) -> Result<bool, Error> {
+        let role = escape_identifier(name);
+        let result = self.has_rows(&format!("{BEGIN}; GRANT {role} TO CURRENT_USER; {query}")).await;
+        self.client.batch_execute("ROLLBACK").await?;
+        result.map_err(|error| error.context("grant pg_signal_backend to the vault's user"))
+    }
+}
+
+/// Whether a statement needs no turn. These hash passwords, which takes most of the time.
+fn changes_only_a_role(statement: &str) -> bool {
+    let object = statement.split_whitespace().nth(1).unwrap_or_default();
+    object.eq_ignore_ascii_case("ROLE") || object.eq_ignore_ascii_case("USER")
+}
+
+impl Session for Postgres {
+    fn ping(&mut self) -> Reply<'_> {
+        Box::pin(async { Ok(self.client.batch_execute("").await?) })
+    }
+
+    fn execute<'a>(&'a mut self, statements: &'a [SecretString]) -> Reply<'a> {
+        Box::pin(async move {
+            let mut attempts = 0;
+            while let Err(error) = self.transaction(statements).await {
+                attempts += 1;
+                if self.client.batch_execute("ROLLBACK").await.is_err()
+                    || !error.has_code(&CONFLICTS)
+                    || attempts == 20
+                {
+                    return Err(error);
+                }
+                let [pause_ms] = random_array();
+                tokio::time::sleep(Duration::from_millis(u64::from(pause_ms) * attempts / 20)).await;
+            }
+            Ok(())
+        })
+    }
+
+    fn find<'a>(&'a mut self, account: &'a Account) -> Reply<'a, Vec<String>> {
+        Box::pin(async move {
+            let name = escape_literal(&account.name);
+            let exists =
+                self.has_rows(&format!("SELECT 1 FROM pg_catalog.pg_roles WHERE rolname = {name}")).await?;
+            Ok(Vec::from_iter(exists.then(|| escape_identifier(&account.name))))
+        })
+    }
+
+    fn close_sessions<'a>(&'a mut self, name: &'a str) -> Reply<'a, bool> {
+        Box::pin(async move {
+            let query = format!(
+                "SELECT pg_catalog.pg_terminate_backend(pid) FROM pg_catalog.pg_stat_activity WHERE usename = {}",
+                escape_literal(name)
+            );
+            match self.has_rows(&query).await {
+                Err(error) if error.has_code(&[INSUFFICIENT_PRIVILEGE]) => {
+                    self.has_rows_as_member(name, &query).await
+                }
+                result => result,
+            }
+        })
+    }
+
+    fn lock<'a>(&'a mut self, role: &'a str) -> Reply<'a> {
+        Box::pin(async move { self.execute(&[format!("ALTER ROLE {role} NOLOGIN").into()]).await })
+    }
+
+    fn drop_user<'a>(&'a mut self, role: &'a str) -> Reply<'a> {
+        Box::pin(async move {
+            let mut statements = self.statements_to_revoke_all(role).await?;
+            statements.push(format!("DROP ROLE IF EXISTS {role}").into());
+            self.execute(&statements).await.map_err(|error| match error.code.as_str() {
+                DIVISION_BY_ZERO => {
+                    Error::no_effect("it owns objects; give them to another role with REASSIGN OWNED")
+                }
+                HAS_DEPENDENT_OBJECTS => Error::no_effect(
+                    "it has privileges in another database or from another role; revoke them",
+                ),
+                _ => error,
+            })
+        })
+    }
+}
+
+impl Drop for Postgres {
+    /// Closes the socket even if the server does not answer.
+    fn drop(&mut self) {
+        self.socket_task.abort();
+    }
+}
+
+impl From<tokio_postgres::Error> for Error {
+    fn from(error: tokio_postgres::Error) -> Self {
+        let Some(refusal) = error.as_db_error() else {
+            let cause = error.source().map(|cause| format!(": {cause}")).unwrap_or_default();
+            return Self::new(ErrorKind::Unknown, format!("{error}{cause}"));
+        };
+        // A fatal error can follow a commit.
+        let is_rolled_back = refusal.parsed_severity() == Some(Severity::Error);
+        let code = refusal.code().code().to_owned();
+        Self {
+            kind: if is_rolled_back { ErrorKind::NoEffect } else { ErrorKind::Unknown },
+            message: format!("{}: {} (SQLSTATE {code})", refusal.severity(), refusal.message()),
+            code,
+        }
+    }
+}

@@ -1,0 +1,156 @@
+//! Users with a lease: `creds/`, renewal and revocation.
+
+use std::sync::Arc;
+
+use bincode::{Decode, Encode};
+
+use super::{
+    connection::DELETED,
+    credentials,
+    driver::{Account, Error, ErrorKind, Job, Pool},
+    failure,
+    roles::{Role, Statements},
+};
+use crate::{
+    framework::{EngineRequest, LeaseTerms, MountView, NamedRecord, SecretLease, leases::CallError},
+    logical::{ApiError, HandlerResult, fields::NoFields, json, record::record},
+    state::Preparation,
+};
+
+/// Time from the planned end of a lease to `{{expiration}}`. The lease counts from the end of the call.
+const EXPIRY_MARGIN_MS: u64 = 30_000;
+
+/// What a lease stores: enough to revoke the user when its role is gone.
+#[derive(Clone, Encode, Decode)]
+struct User {
+    account: Account,
+    role: String,
+    revocation_statements: Statements,
+    rollback_statements: Statements,
+}
+record!(User);
+
+/// Creates a user, and returns its password with a lease.
+pub fn create(request: &EngineRequest<'_>, _: NoFields, view: &mut MountView) -> HandlerResult {
+    if let Some(response) = view.complete_lease(request) {
+        return response;
+    }
+    let name = request.param("name");
+    let role = Role::load(name, view)?.ok_or_else(|| ApiError::invalid(format!("unknown role: {name}")))?;
+    let pool = Pool::of(&role.db_name, view)?;
+    if !pool.connection.allows(name) {
+        return Err(failure(format!("{name:?} is not an allowed role")));
+    }
+    if role.creation_statements.0.iter().all(String::is_empty) {
+        return Err(failure("empty creation statements"));
+    }
+    let policy = role.credential_config.0.get("password_policy").unwrap_or(&pool.connection.password_policy);
+    let password = credentials::password(policy, view)?;
+    let user = User {
+        account: unused_account(request, &role, &pool, view)?,
+        role: name.to_owned(),
+        revocation_statements: role.revocation_statements.clone(),
+        rollback_statements: role.rollback_statements.clone(),
+    };
+    view.lease_after_call(request, &role.terms(), &user, |lease| {
+        let (account, expires_ms) = (user.account.clone(), lease.expires_ms.saturating_add(EXPIRY_MARGIN_MS));
+        async move {
+            let job = Job::Create { password: &password, expires_ms, rollback: &role.rollback_statements.0 };
+            pool.run(job, &account, &role.creation_statements.0).await.map_err(call_error)?;
+            Ok(json::object([("username", account.name.into()), ("password", password.expose().into())]))
+        }
+    })
+}
+
+/// Chooses the name of a new user.
+///
+/// After a failover, the name in a pending lease is dropped. So the database must confirm that it is
+/// unused before the lease is stored. The default templates are random enough without that.
+fn unused_account(
+    request: &EngineRequest<'_>,
+    role: &Role,
+    pool: &Arc<Pool>,
+    view: &mut MountView,
+) -> Result<Account, ApiError> {
+    // Clients can choose their display name, and statements can build SQL from the name.
+    let is_unsafe = |character: char| !character.is_ascii_alphanumeric() && !"-_.@+".contains(character);
+    let display_name = request.caller.map_or("", |caller| &caller.display_name).replace(is_unsafe, "-");
+    let template = pool.connection.template();
+    let name = credentials::username(template, &display_name, request.param("name"), view.now_ms())
+        .map_err(failure)?;
+    if name.is_empty() {
+        return Err(failure("username_template has produced an empty name"));
+    }
+    let account = Account::new(name, &role.creation_statements.0);
+    if pool.connection.username_template.is_empty() {
+        return Ok(account);
+    }
+    let pool = Arc::clone(pool);
+    let check =
+        async move { pool.run(Job::CheckUnused, &account, &[]).await.map(|()| account).map_err(failure) };
+    view.prepare(|_| Ok(Preparation::new(check)))?;
+    view.prepared()
+}
+
+fn call_error(error: Error) -> CallError {
+    match error.kind {
+        ErrorKind::LoginRefused | ErrorKind::NoEffect => CallError::NoEffect(failure(error)),
+        ErrorKind::Failed => CallError::Failed(failure(error)),
+        ErrorKind::Unknown => CallError::Unknown(failure(error)),
+    }
+}
+
+/// Returns the terms that the role of a lease has now.
+pub fn renewal_terms(lease: &SecretLease, view: &mut MountView) -> Result<LeaseTerms, ApiError> {
+    renewable(lease, view).map(|(_, role)| role.terms())
+}
+
+/// Extends the life of a user in the database.
+pub fn renew(lease: &SecretLease, view: &mut MountView) -> Result<(), ApiError> {
+    let (user, role) = renewable(lease, view)?;
+    let pool = Pool::of(&role.db_name, view)?;
+    let expires_ms = lease.expires_ms.saturating_add(EXPIRY_MARGIN_MS);
+    let call = async move {
+        pool.run(Job::Renew { expires_ms }, &user.account, &role.renew_statements.0)
+            .await
+            .map_err(not_renewed)
+    };
+    view.prepare(|_| Ok(Preparation::new(call)))
+}
+
+fn renewable(lease: &SecretLease, view: &mut MountView) -> Result<(User, Role), ApiError> {
+    let user: User = view.leased(lease)?;
+    match Role::load(&user.role, view)? {
+        Some(role) if role.db_name == lease.terms.server => Ok((user, role)),
+        Some(_) => Err(not_renewed("the role has another connection now; request new credentials")),
+        None => {
+            Err(not_renewed(format!("error during renew: could not find role with name {:?}", user.role)))
+        }
+    }
+}
+
+fn not_renewed(reason: impl std::fmt::Display) -> ApiError {
+    ApiError::invalid(format!("failed to renew entry: {reason}"))
+}
+
+/// Ends the access of a user, and drops it.
+pub fn revoke(lease: &SecretLease, view: &mut MountView) -> Result<(), ApiError> {
+    let (mut user, server): (User, _) = (view.leased(lease)?, lease.terms.server.as_str());
+    // An operator can repair statements that fail.
+    if let Some(role) = Role::load(&user.role, view)?.filter(|role| role.db_name == server) {
+        user.revocation_statements = role.revocation_statements;
+        user.rollback_statements = role.rollback_statements;
+    }
+    let pool = view.connections(&[DELETED, server])?.map_or_else(|| Pool::of(server, view), Ok)?;
+    let (job, statements) = match lease.unsettled_until_ms {
+        0 => (Job::Revoke, user.revocation_statements),
+        _ if user.rollback_statements.0.is_empty() => (Job::RollBack, user.revocation_statements),
+        _ => (Job::RollBack, user.rollback_statements),
+    };
+    let call = async move {
+        pool.run(job, &user.account, &statements.0)
+            .await
+            .map_err(|error| ApiError::Internal(error.to_string()))
+    };
+    view.prepare(|_| Ok(Preparation::new(call)))
+}
