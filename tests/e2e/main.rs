@@ -14,6 +14,7 @@ mod cli;
 mod clients;
 mod cluster;
 mod console;
+mod databases;
 mod hostile;
 mod keys;
 mod logins;
