@@ -15,6 +15,9 @@ that only tests the command line: it runs only with `--client keystead`. A backs
 VAULT_ADDR and VAULT_TOKEN (a root token), and `api METHOD PATH [CURL OPTIONS]`, which sends a request and prints the
 body, the status code, the content type and `Cache-Control`.
 
+The cases for databases need the servers of tests/database: their addresses in PGURL_HOSTPORT and MYSQL_HOSTPORT, and their
+clients on the PATH. `cargo test --test e2e compat:: -- --ignored` starts them.
+
 accepted.txt lists the accepted differences. A comment (`#`) above them gives the reason. A rule is a command with its file
 (`kv2: vault kv get secret/a`; `*` matches any text) or `~` and a regular expression: lines of output that match it
 are not compared. A rule that matches no difference is an error.
@@ -43,6 +46,8 @@ MASKS = [(re.compile(pattern), name) for pattern, name in (
     (r"\b([1-4]?9)m\d+s\b", lambda match: f"{int(match[1]) + 1}m"),
     (r"\b35[4-9]\d\b", "3600"),
     (r"v[0-9.]+\+builtin(\.vault|\.keystead)?", "PLUGIN_VERSION"),
+    # The databases had other ports when Vault's results were cached.
+    (r"(@|@tcp\()127\.0\.0\.1:\d{4,5}", r"\1DATABASE"),
     # Vault prints headers in any order.
     (r' -H "X-Vault-(Request: true|Token: \$\(vault print token\))"', ""),
     (r" +", " "),

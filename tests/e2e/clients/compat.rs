@@ -2,12 +2,14 @@
 
 use std::process::Command;
 
+use crate::databases::server::{Database, Kind};
+
 /// Version of Vault for which `tests/compat/accepted.txt` lists the accepted differences.
 const VERSION: &str = "v2.0.1";
 
-#[test]
+#[tokio::test]
 #[ignore = "tests/run --all: needs HashiCorp Vault"]
-fn the_vault_client_sees_only_accepted_differences() {
+async fn the_vault_client_sees_only_accepted_differences() {
     let vault = crate::common::vault_program();
     let version = Command::new(&vault).arg("version").output().unwrap().stdout;
     let version = String::from_utf8_lossy(&version);
@@ -16,10 +18,16 @@ fn the_vault_client_sees_only_accepted_differences() {
         "{} is {version}; set KEYSTEAD_TESTS_VAULT to Vault {VERSION}",
         vault.display()
     );
+    let (postgres, mariadb) = tokio::join!(Database::start(Kind::Postgres), Database::start(Kind::MariaDb));
+    let (Some(postgres), Some(mariadb)) = (postgres, mariadb) else { return };
+    let clients = format!("{}:{}", postgres.programs().display(), mariadb.programs().display());
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/compat/compare.py");
     let output = Command::new("python3")
         .args([script, "--keystead", crate::common::BINARY, "--vault"])
         .arg(vault)
+        .env("PATH", format!("{clients}:{}", std::env::var("PATH").unwrap()))
+        .env("PGURL_HOSTPORT", postgres.address.to_string())
+        .env("MYSQL_HOSTPORT", mariadb.address.to_string())
         .output()
         .unwrap();
     let [printed, errors] = [&output.stdout, &output.stderr].map(|text| String::from_utf8_lossy(text));
