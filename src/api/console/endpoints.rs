@@ -28,6 +28,12 @@ use crate::{
 pub(super) const SCHEDULES: &str = "sys/storage/raft/snapshot-auto/config";
 /// The lists of the vault itself that have generated pages.
 const OWN_LISTS: [&str; 2] = ["auth/token/roles", SCHEDULES];
+/// The actions whose path is not below that of their item, each with the pattern of that item.
+const DETACHED_ACTIONS: [(&str, &str); 3] = [
+    ("rotate-root/{name}", "config/{name}"),
+    ("reset/{name}", "config/{name}"),
+    ("rotate-role/{name}", "static-roles/{name}"),
+];
 
 /// What a page needs to know of a route.
 #[derive(Clone, Copy)]
@@ -164,7 +170,9 @@ impl Mount {
         };
         let mut records =
             self.patterns().filter(|record| is_configuration(record) || list_of(record).is_some());
-        records.find(|record| is_below(record)).map(PageKind::Action)
+        records
+            .find(|record| is_below(record) || DETACHED_ACTIONS.contains(&(pattern, *record)))
+            .map(PageKind::Action)
     }
 
     /// Returns each route that has a page, with the kind of that page.

@@ -32,15 +32,18 @@ enum Kind {
     Duration,
     /// Items between line breaks or, as in the API, commas. A PEM block is one item. JSON works, too.
     List,
+    /// A list of statements. The whole text is one item, because SQL has commas and line breaks.
+    Sql,
     /// One `name=value` on each line.
     Pairs,
     Json,
 }
 
 impl Kind {
-    fn of(schema: &Value) -> Self {
+    fn of(name: &str, schema: &Value) -> Self {
         match (schema.text("type"), schema.text("format")) {
             (_, "password") => Self::Secret,
+            _ if name.ends_with("_statements") => Self::Sql,
             (_, "duration") => Self::Duration,
             ("string", _) => Self::Text,
             ("boolean", _) => Self::Flag,
@@ -61,7 +64,7 @@ impl Kind {
             (Self::Json, _) => return Some(format!("{value:#}")),
             // Vault shows some lists as one text.
             (Self::List, Value::String(text)) => return Some(text.replace(',', "\n")),
-            (Self::List, Value::Array(items)) => {
+            (Self::List | Self::Sql, Value::Array(items)) => {
                 items.iter().map(|item| item.as_str().map(str::trim)).collect::<Option<Vec<_>>>()?.join("\n")
             }
             (Self::Pairs, Value::Object(pairs)) => {
@@ -87,7 +90,9 @@ impl Kind {
             (Self::Text | Self::Duration, text) => text.into(),
             (Self::Flag, text) => text.parse::<bool>().ok()?.into(),
             (Self::Number, text) => text.parse::<i64>().ok()?.into(),
-            (Self::List, text) if text.starts_with("[\"") => json::parse(text.as_bytes()).ok()?,
+            (Self::Sql, "") => json!([]),
+            (Self::List | Self::Sql, text) if text.starts_with("[\"") => json::parse(text.as_bytes()).ok()?,
+            (Self::Sql, text) => json!([text]),
             (Self::List, _) => {
                 let mut items: Vec<String> = Vec::new();
                 for line in lines() {
@@ -117,6 +122,7 @@ impl Kind {
             Self::Duration => "A duration, such as 90s, 30m or 24h.",
             Self::List => "Separate them with commas or line breaks.",
             Self::Pairs => "One name=value on each line.",
+            Self::Sql => "Separate them with semicolons.",
             Self::Json => "JSON.",
             Self::Text | Self::Secret | Self::Flag => "",
         }
@@ -142,7 +148,7 @@ struct Field {
 
 impl Field {
     fn new(name: &'static str, schema: &'static Value, value: &Value) -> Self {
-        let kind = Kind::of(schema);
+        let kind = Kind::of(name, schema);
         let (kind, stored) = match kind.show(value) {
             Some(text) => (kind, text),
             None => (Kind::Json, format!("{value:#}")),
@@ -179,7 +185,7 @@ impl Field {
     }
 
     fn has_lines(&self) -> bool {
-        matches!(self.kind, Kind::List | Kind::Pairs | Kind::Json)
+        matches!(self.kind, Kind::List | Kind::Sql | Kind::Pairs | Kind::Json)
             || self.is_pem()
             || self.text.expose().contains('\n')
     }
@@ -199,6 +205,12 @@ impl Field {
     }
 }
 
+/// Returns the stored value of a field. A database connection is read in another shape than it is written.
+fn value_of<'a>(record: &'a Value, name: &str) -> Option<&'a Value> {
+    let name = if name == "root_rotation_statements" { "root_credentials_rotate_statements" } else { name };
+    record.get(name).or(record["connection_details"].get(name))
+}
+
 /// The fields of a route, with the values of a record.
 #[derive(Template)]
 #[template(path = "form.html")]
@@ -215,8 +227,9 @@ impl Form {
     pub fn new(endpoint: &Endpoint, record: &Value) -> Self {
         let mut form = Self { fields: Vec::new(), is_stored: !record.is_null(), repeated: Map::new() };
         for (name, schema) in endpoint.fields.in_order() {
-            let mut field = Field::new(name, schema, &record[name]);
-            let is_hidden = field.kind == Kind::Secret || (field.is_pem() && record.get(name).is_none());
+            let mut field = Field::new(name, schema, value_of(record, name).unwrap_or(&Value::Null));
+            let is_hidden =
+                field.kind == Kind::Secret || (field.is_pem() && value_of(record, name).is_none());
             // A user always has a password. Some records say whether they have a secret.
             field.is_removable = form.is_stored
                 && is_hidden
@@ -279,7 +292,10 @@ impl Form {
     pub fn check_saved(&self, saved: &Value) -> Result<(), ApiError> {
         let is_ignored = |field: &&Field| {
             let is_cleared = field.text.expose().trim().is_empty() && !field.stored.is_empty();
-            is_cleared && Field::new(field.name, field.schema, &saved[field.name]).stored == field.stored
+            is_cleared
+                && Field::new(field.name, field.schema, value_of(saved, field.name).unwrap_or(&Value::Null))
+                    .stored
+                    == field.stored
         };
         self.fields.iter().find(is_ignored).map_or(Ok(()), |field| {
             let name = field.name;
@@ -459,6 +475,7 @@ mod tests {
         for (kind, value) in [
             (Kind::List, json!(["two\nlines"])),
             (Kind::List, json!([""])),
+            (Kind::Sql, json!(["SELECT 1", "SELECT 2"])),
             (Kind::List, json!(["ou=a,dc=b"])),
             (Kind::Pairs, json!({ "a=b": "c" })),
             (Kind::Pairs, json!({ "a": "b\nadmin=true" })),

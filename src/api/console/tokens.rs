@@ -189,7 +189,8 @@ impl LeasesPage<'_> {
     }
 }
 
-fn lease_url(path: &str) -> String {
+/// Returns the address of the page for a lease or a folder of leases.
+pub(super) fn lease_url(path: &str) -> String {
     format!("{LEASES}{}", encode_path(path))
 }
 

@@ -7,7 +7,10 @@ use keystead_chaos::{Cluster, Response};
 use serde_json::{Value, json};
 
 use super::{Browser, api, assert_page, hidden_field, token_with, wait_for_page, with_console};
-use crate::common::one_node;
+use crate::{
+    common::one_node,
+    databases::server::{Database, Kind},
+};
 
 const PAGES: &str = "/ui/settings/path/";
 const SECRET: &str = "stored-secret";
@@ -32,7 +35,7 @@ async fn records(cluster: &Cluster) -> Value {
     for method in ["approle", "cert", "jwt", "kubernetes", "ldap", "userpass"] {
         api(cluster, "PUT", &format!("sys/auth/{method}"), json!({ "type": method })).await;
     }
-    for engine in ["transit", "pki", "ssh", "totp"] {
+    for engine in ["transit", "pki", "ssh", "totp", "database"] {
         api(cluster, "PUT", &format!("sys/mounts/{engine}"), json!({ "type": engine })).await;
     }
     let root = json!({ "common_name": "a", "issuer_name": "a", "key_type": "ec" });
@@ -68,6 +71,14 @@ async fn records(cluster: &Cluster) -> Value {
         ["pki/config/auto-tidy", { "enabled": true, "tidy_cert_store": true }, { "tidy_revoked_certs": true }],
         ["pki/config/acme", { "eab_policy": "always-required" }, { "enabled": true }],
         ["pki/config/issuers", { "default": "a" }, { "default_follows_latest_issuer": true }],
+        ["database/config/a", {
+            "plugin_name": "postgresql-database-plugin", "verify_connection": false, "username": "a", "password": SECRET,
+            "connection_url": format!("postgresql://a:{SECRET}@127.0.0.1:1/a"), "root_rotation_statements": "a, b",
+        }, { "allowed_roles": ["b"] }],
+        ["database/roles/a", { "db_name": "a", "creation_statements": ["a", "b"] }, { "renew_statements": ["a, b"] }],
+        ["database/static-roles/b", {
+            "db_name": "a", "username": "b", "rotation_period": "9h", "skip_import_rotation": true, "password": SECRET,
+        }, { "rotation_statements": ["a, b"] }],
         ["auth/token/roles/a", { "allowed_policies": "a", "orphan": true, "renewable": false }, uses],
         ["auth/approle/role/a", { "bind_secret_id": false, "secret_id_bound_cidrs": "127.0.0.0/8" }, uses],
         ["auth/userpass/users/a", { "password": SECRET, "token_policies": "a" }, uses],
@@ -311,4 +322,31 @@ async fn leases_page_has_the_mounts_with_leases() {
     let viewer = Browser::logged_in(cluster.at(0), created["auth"]["client_token"].as_str().unwrap()).await;
     let page = viewer.get("/ui/access/leases/").await;
     assert_eq!(texts_after(&page, r#"class="folder" href="/ui/access/leases/"#), ["auth/", "ssh/"]);
+}
+
+#[tokio::test]
+#[ignore = "tests/run --all: needs PostgreSQL"]
+async fn pages_of_database_roles_lead_to_leases_and_rotation() {
+    let (cluster, mut root) = start().await;
+    let Some(database) = Database::start(Kind::Postgres).await else { return };
+    database.sql("CREATE ROLE b");
+    for (path, body) in [
+        ("sys/mounts/db", json!({ "type": "database" })),
+        ("db/config/pg", database.config()),
+        ("db/roles/a", json!({ "db_name": "pg", "creation_statements": "CREATE ROLE \"{{name}}\"" })),
+        ("db/static-roles/b", json!({ "db_name": "pg", "username": "b", "rotation_period": "9h" })),
+    ] {
+        api(&cluster, "PUT", path, body).await;
+    }
+    let (lease, leases) =
+        (api(&cluster, "GET", "db/creds/a", Value::Null).await, "/ui/access/leases/db/creds/a/");
+    assert_page(&root.get(&format!("{PAGES}db/roles/a")).await, 200, leases);
+    assert_page(&root.get(leases).await, 200, lease["lease_id"].as_str().unwrap());
+
+    let (old, action) = (read(&cluster, "db/static-creds/b").await, format!("{PAGES}db/rotate-role/b"));
+    let page = root.get(&format!("{PAGES}db/static-roles/b")).await;
+    assert_page(&page, 200, &action);
+    assert_page(&page, 200, "Last rotation: 2");
+    assert_eq!(root.post(&action, &[("confirm", "rotate-role")]).await.status, 303);
+    assert_ne!(read(&cluster, "db/static-creds/b").await["password"], old["password"]);
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use askama::Template;
 use serde_json::{Value, json};
 
-use super::records;
+use super::{databases::is_database, records};
 use crate::{
     api::console::{
         certificates,
@@ -15,7 +15,7 @@ use crate::{
         keys,
         page::PageResult,
         page_request::PageRequest,
-        secrets,
+        secrets, tokens,
     },
     core::registry::{AUTH_METHODS, BUILT_IN, ENGINES},
     logical::{ApiError, Operation::Delete},
@@ -233,12 +233,18 @@ pub(super) async fn handle_mount(request: &PageRequest, mount: &Mount) -> PageRe
         _ => Vec::new(),
     };
     links.extend(records::links(mount));
+    links.extend(
+        is_database(mount).then(|| Link::new("Leases", &tokens::lease_url(&format!("{}creds/", mount.path)))),
+    );
     links.extend((!is_built_in || table == AUTH_TABLE).then(|| Link::new("Tune the mount", "?view=tune")));
     let api_path = format!("{}/{name}", table.api_path);
     let may_disable = request.capabilities(&[&api_path]).await?.is_granted_or_unknown("delete", &api_path);
     let effect = match table {
         AUTH_TABLE => {
             "All its tokens are revoked at once. `keystead auth restore` brings its users and roles back"
+        }
+        _ if is_database(mount) => {
+            "All its dynamic users are dropped. `keystead secrets restore` brings its connections and roles back"
         }
         _ => "Clients lose all its secrets and keys at once. `keystead secrets restore` brings them back",
     };

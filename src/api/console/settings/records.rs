@@ -5,7 +5,7 @@ use std::sync::Arc;
 use askama::Template;
 use serde_json::{Value, json};
 
-use super::{mounts, snapshots};
+use super::{databases, mounts, snapshots};
 use crate::{
     api::console::{
         endpoints::{Endpoint, Mount, PageKind, SCHEDULES},
@@ -83,6 +83,7 @@ fn link(mount: &Mount, below: &str) -> Link {
         SCHEDULES => "Schedules".to_owned(),
         "identity/entity/id" | "identity/entity/name" => "Entities".to_owned(),
         "identity/group/id" | "identity/group/name" => "Groups".to_owned(),
+        _ if below == "config" && databases::is_database(mount) => "Connections".to_owned(),
         _ => title(below),
     };
     Link { text, url: main_url(&path) }
@@ -166,7 +167,8 @@ impl Page<'_> {
     /// Returns the form of a route, without the fields that repeat the name in the path.
     fn form(&self, pattern: &str, record: &Value) -> Result<Form, ApiError> {
         let repeated: &[&str] = if is_named_by_server(pattern) { &["id"] } else { &["id", "name"] };
-        Ok(Form::new(&self.writer(pattern)?, record).without(repeated).without(&["cas"]))
+        let form = Form::new(&self.writer(pattern)?, record).without(repeated).without(&["cas"]);
+        Ok(databases::with_plugins(form))
     }
 
     async fn list(&self, item: &str) -> PageResult {
@@ -174,7 +176,7 @@ impl Page<'_> {
             return redirect(&main_url(self.path));
         }
         let (request, title, listing) =
-            (self.request, title(self.pattern), self.request.list(self.path).await?);
+            (self.request, link(self.mount, self.pattern).text, self.request.list(self.path).await?);
         let (parents, may_create) = (self.parents(None), !is_named_by_server(item));
         request
             .show(&title, &ListPage { request, parents, title: &title, path: self.path, listing, may_create })
@@ -229,9 +231,11 @@ impl Page<'_> {
         let name = record["name"].as_str().filter(|name| list.is_some() && !name.is_empty()).unwrap_or(name);
         let capabilities = request.capabilities(&[path]).await?;
         let may = |capability| capabilities.is_granted_or_unknown(capability, path);
+        let note = databases::last_rotation(&record);
         let mut page = FormPage::new(request, parents, name, self.form(self.pattern, &record)?, "Save");
         page.button = page.button.filter(|_| may("update") || (record.is_null() && may("create")));
-        page.links = self.actions();
+        (page.note, page.links) = (&note, self.actions());
+        page.links.extend(databases::leases_of_role(self.mount, self.below()));
         if list.is_some() && self.mount.endpoint(self.pattern, Delete).is_some() && may("delete") {
             let mut effect = format!("This deletes {path}. It cannot be undone.");
             if path.starts_with("auth/") {
@@ -279,17 +283,27 @@ impl Page<'_> {
         };
         let actions = self.mount.pages().filter(|(_, kind)| *kind == PageKind::Action(self.pattern));
         let actions = actions.filter(|(action, _)| adds_something(action));
-        let below = actions.map(|(action, _)| &action[self.pattern.len() + 1..]);
-        below
-            .map(|action| Link { text: action_title(action), url: url(&format!("{}/{action}", self.path)) })
-            .collect()
+        let link = |(action, _)| Link {
+            text: action_title(action_name(action, self.pattern)),
+            url: url(&self.path_of(action)),
+        };
+        actions.map(link).collect()
+    }
+
+    /// Returns the API path of another route for the item of this page.
+    fn path_of(&self, pattern: &str) -> String {
+        let Some((start, end)) = around_variable(pattern) else {
+            return format!("{}{pattern}", self.mount.path);
+        };
+        let (before, after) = around_variable(self.pattern).unwrap_or_default();
+        let name = self.below().strip_prefix(before).and_then(|rest| rest.strip_suffix(after));
+        format!("{}{start}{}{end}", self.mount.path, name.unwrap_or_default())
     }
 
     /// Shows or runs an action of the configuration or item with the pattern `record`.
     async fn act(&self, record: &'static str) -> PageResult {
-        let (request, action) = (self.request, &self.pattern[record.len() + 1..]);
-        let record_path = self.path.strip_suffix(action).and_then(|path| path.strip_suffix('/'));
-        let record_path = record_path.ok_or(ApiError::NotFound)?;
+        let (request, action) = (self.request, action_name(self.pattern, record));
+        let record_path = &self.path_of(record);
         let (list, name) = match self.mount.kind(record) {
             Some(PageKind::Item(list)) => {
                 (Some(list), record_path[self.mount.path.len() + list.len() + 1..].to_owned())
@@ -325,6 +339,16 @@ impl Page<'_> {
         };
         done.await.or_else(|error| page.show(Some(error)))
     }
+}
+
+/// Returns the texts before and after the only variable of a pattern.
+fn around_variable(pattern: &str) -> Option<(&str, &str)> {
+    Some((pattern.split_once(['{', '*'])?.0, pattern.rsplit_once(['}', '*'])?.1))
+}
+
+/// Returns the pattern of an action without the part that names its record.
+fn action_name<'a>(action: &'a str, record: &str) -> &'a str {
+    action.strip_prefix(record).unwrap_or(action).trim_start_matches('/').trim_end_matches("/{name}")
 }
 
 /// Converts a path such as `secret-id/lookup` into a title.
