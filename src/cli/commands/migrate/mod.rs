@@ -13,6 +13,7 @@
 //! - [`kv`] copies the secrets of KV version 1 and 2.
 //! - [`transit`] copies keys, and [`round_trip`] proves them.
 //! - [`certificates`] copies the roles and settings of `pki` and `ssh`.
+//! - [`databases`] copies the connections and roles of `database`.
 //! - [`mounts`] copies secrets engines and auth methods with their settings.
 //! - [`documents`] copies policies, roles and quotas.
 //! - [`identity`] copies entities and groups, [`aliases`] their aliases, and [`mfa`] login MFA.
@@ -25,6 +26,7 @@
 mod aliases;
 mod api;
 mod certificates;
+mod databases;
 mod documents;
 mod identity;
 mod kv;

@@ -41,7 +41,7 @@ impl Migration<'_, '_> {
         let mounts_row = self.add_row("secrets engines", "sys/mounts/");
         for mount in self.mounts("sys/mounts", "").await? {
             let (kind, is_version_2) = kind_and_version(&mount.source);
-            if !matches!(kind, "kv" | "generic" | "transit" | "pki" | "ssh" | "totp") {
+            if !matches!(kind, "kv" | "generic" | "transit" | "pki" | "ssh" | "totp" | "database") {
                 let reason =
                     format!("secrets engines of type {kind} are not copied; keep the old server for them");
                 self.report_mount(&mount, reason);
@@ -58,6 +58,8 @@ impl Migration<'_, '_> {
                 Box::pin(self.copy_ssh(&mount.content)).await?;
             } else if kind == "totp" {
                 Box::pin(self.check_totp(&mount.content)).await?;
+            } else if kind == "database" {
+                Box::pin(self.copy_database(&mount.content)).await?;
             } else if is_version_2 {
                 // A secret can have the name `config`, so the report uses the path of the settings.
                 let config = format!("{}config", mount.content);

@@ -1,6 +1,7 @@
 //! `migrate vault` copies the data of HashiCorp's `vault` into a cluster.
 
 mod certificates;
+mod databases;
 mod keys;
 mod logins;
 
