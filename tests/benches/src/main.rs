@@ -16,6 +16,7 @@ mod args;
 mod baseline_appends;
 mod baseline_server;
 mod compare;
+mod database;
 mod hsm;
 mod identity;
 mod jwt;
@@ -66,6 +67,7 @@ fn main() -> Result<()> {
                 Box::pin(vault::all(&args, vault, &mut report)).await?;
             }
             Box::pin(pki::compare(&args, vault, &mut report)).await?;
+            Box::pin(database::compare(&args, vault, &mut report)).await?;
             Box::pin(production::all(&args, vault, &mut report)).await?;
             return Box::pin(transit::all(&args, &mut report)).await;
         }
