@@ -200,6 +200,11 @@ impl<'a> EngineRequest<'a> {
         param.map_or("", |(_, value)| value)
     }
 
+    /// Returns the id of the cluster. A recovery from a lost quorum changes it.
+    pub fn cluster_id(&self) -> &str {
+        &self.unsealed.cluster_id
+    }
+
     /// Returns the body of a route with [`raw_body`](EngineRoute::raw_body).
     pub fn raw_body(&self) -> Vec<u8> {
         self.original.raw_body()

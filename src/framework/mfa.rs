@@ -70,7 +70,7 @@ pub(super) fn begin(request: &EngineRequest<'_>, login: Login, view: &mut MountV
             log_if_disabled(error, request.original, request.mount, &login.token.display_name)
         })?;
     if !challenge.enforcements.is_empty() {
-        challenge.secrets = view.identity().mfa_secrets(&challenge.entity_id)?;
+        challenge.load_secrets(&mut view.identity())?;
         if request.original.mfa.is_empty() {
             return challenge.postpone(request.mount, login, &mut view.identity());
         }
@@ -166,6 +166,8 @@ fn resume<'a>(
         return Err(ApiError::invalid("missing request ID"));
     }
     let pending = store.get::<Pending>(&pending_path(&record_name(id)))?;
+    let recovered_ms = store.recovered_ms()?;
+    let pending = pending.filter(|pending| pending.expires_ms >= recovered_ms + PENDING_MS);
     let Some(pending) = pending.filter(|pending| pending.expires_ms > store.now_ms()) else {
         LoginLog::at(request, "").failed(
             "",
@@ -188,7 +190,7 @@ fn resume<'a>(
         Err(ApiError::Forbidden(_)) => return Err(refuse("entity", "the entity is disabled")),
         Err(error) => return Err(error),
     };
-    challenge.secrets = store.mfa_secrets(&challenge.entity_id)?;
+    challenge.load_secrets(store)?;
     Ok((pending, mount, challenge))
 }
 
@@ -208,6 +210,14 @@ impl<'a> Challenge<'a> {
             config.enforcements.iter().filter(|(_, rule)| rule.applies(mount, &identity)).collect();
         let entity_id = identity.entity.id;
         Ok(Self { config, enforcements, entity_id, secrets: MfaSecrets::default() })
+    }
+
+    /// Reads the secrets of the entity. A recovery may have lost the use of earlier codes.
+    fn load_secrets(&mut self, store: &mut Store<'_>) -> Result<(), ApiError> {
+        self.secrets = store.mfa_secrets(&self.entity_id)?;
+        let recovered_ms = store.recovered_ms()?;
+        self.secrets.by_method.values_mut().for_each(|secret| secret.use_codes_until(recovered_ms));
+        Ok(())
     }
 
     /// Whether the entity may enrol in a method during this login, to satisfy `rule`.

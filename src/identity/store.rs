@@ -123,6 +123,11 @@ impl<'a> Store<'a> {
         self.txn.now_ms()
     }
 
+    /// Returns the cluster time of the latest recovery from a lost quorum. 0 if there was none.
+    pub fn recovered_ms(&mut self) -> Result<u64, ApiError> {
+        crate::state::restores::recovered_ms(self.txn)
+    }
+
     /// Number of records that the transaction writes so far.
     pub fn write_count(&self) -> usize {
         self.txn.write_count()

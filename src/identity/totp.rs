@@ -85,6 +85,11 @@ impl TotpSecret {
         Self { key, settings: method.totp.clone(), last_used: 0, failures: 0, locked_until_s: 0 }
     }
 
+    /// Treats the codes of all periods that began until `time_ms` as used.
+    pub fn use_codes_until(&mut self, time_ms: u64) {
+        self.last_used = self.last_used.max(time_ms / 1_000 / self.settings.period_s.max(1));
+    }
+
     /// Checks a code, and notes that it was used or wrong. The caller must store the secret.
     ///
     /// # Errors

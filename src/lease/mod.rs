@@ -99,6 +99,16 @@ impl Revocations {
         Self(vec![Revocation { prefix: "auth".to_owned(), at_ms, cleared: true }])
     }
 
+    /// Returns the stored list, in which all tokens created until `at_ms` are revoked, too.
+    ///
+    /// Their records and leased secrets are deleted later.
+    pub fn with_all_tokens(at_ms: u64, txn: &mut Transaction) -> Result<Self, ApiError> {
+        let mut all = Self::load(txn)?;
+        all.0.retain(|ended| ended.prefix != "auth");
+        all.0.push(Revocation { prefix: "auth".to_owned(), at_ms, cleared: false });
+        Ok(all)
+    }
+
     /// Whether the revocation of a path prefix invalidates a token created at this path and time.
     pub fn covers(&self, path: &str, created_ms: u64) -> bool {
         self.0.iter().any(|ended| created_ms <= ended.at_ms && is_below(path, &ended.prefix))
@@ -312,7 +322,7 @@ pub(crate) fn revoke_prefix(prefix: &str, txn: &mut Transaction) -> HandlerResul
 pub(crate) fn revoke_below(prefix: &str, txn: &mut Transaction) -> Result<(), ApiError> {
     let mut all = Revocations::load(txn)?;
     all.0.retain(|ended| ended.prefix != prefix);
-    if all.0.iter().filter(|ended| !ended.cleared).count() == MAX_REVOCATIONS {
+    if all.0.iter().filter(|ended| !ended.cleared).count() >= MAX_REVOCATIONS {
         return Err(ApiError::Busy(
             "the leases of other prefixes are still being deleted; try again".to_owned(),
         ));

@@ -6,6 +6,8 @@
 //! anything, it asks the other members whether the cluster has a leader, and therefore does not
 //! need these data.
 
+use std::fs::{DirBuilder, File};
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -16,12 +18,15 @@ use keystead_storage::{DataDirReset, read_file, write_file_durably};
 use serde::de::DeserializeOwned;
 
 use super::{CommandError, refuse_root, start::join_target};
-use crate::config::{self, RetryJoin, ServerConfig, StorageConfig};
+use crate::config::{self, Provider, ServerConfig, StorageConfig};
 use crate::{
+    cloud::discovery::join_blocks,
     logical::uuid,
     node::{JoinTarget, Lineage},
 };
 
+/// The subdirectory that exists while [`Rebuild::keep_data`] is incomplete.
+pub(super) const PARTLY_KEPT: &str = "kept.tmp";
 /// Timeout of one request.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -146,7 +151,12 @@ impl Rebuild {
 
     /// Whether the configuration has a `retry_join` stanza, so that the node will join by itself.
     pub fn has_retry_join(&self) -> bool {
-        !self.retry_join().is_empty()
+        let Some(ServerConfig { storage: StorageConfig::Raft(raft), .. }) = &self.config else {
+            return false;
+        };
+        let mut providers = raft.auto_join.iter().map(|search| &search.provider);
+        !raft.retry_join.is_empty()
+            || providers.any(|it| matches!(it, Provider::Aws(_) | Provider::Kubernetes(_)))
     }
 
     /// Returns the name (`node_id`) with which this node will join again, if it is known.
@@ -173,14 +183,42 @@ impl Rebuild {
     /// # Errors
     /// If files cannot be removed. The operation can be repeated.
     pub fn remove_data(self) -> Result<Option<PathBuf>, CommandError> {
+        self.store_node_id()?;
+        let kept = self.move_snapshots_away()?;
+        self.reset.run()?;
+        Ok(kept)
+    }
+
+    /// Moves the data of the node to a new subdirectory, and returns it. It is a data directory, too.
+    ///
+    /// # Errors
+    /// If files cannot be moved. The operation can be repeated.
+    pub fn keep_data(self) -> Result<PathBuf, CommandError> {
+        self.store_node_id()?;
+        let partial = self.data_dir.join(PARTLY_KEPT);
+        let kept = self.data_dir.join(format!("kept-{}", keystead_raft::wall_ms()));
+        let sync = |directory: &Path| File::open(directory)?.sync_all();
+        let move_all = || {
+            DirBuilder::new().recursive(true).mode(0o700).create(&partial)?;
+            // The identity is first, so the node never starts with a part of its data.
+            for (name, _) in self.contents() {
+                std::fs::rename(self.data_dir.join(name), partial.join(name))?;
+                sync(&partial).and_then(|()| sync(&self.data_dir))?;
+            }
+            std::fs::rename(&partial, &kept).and_then(|()| sync(&self.data_dir))
+        };
+        move_all()
+            .map_err(|e| CommandError(format!("cannot move the data to {}: {e}", partial.display())))?;
+        Ok(kept)
+    }
+
+    fn store_node_id(&self) -> Result<(), CommandError> {
         if self.stored_node_id().is_none()
             && let Ok(Some(member)) = self.member()
         {
             write_file_durably(&self.data_dir.join("node-id"), member.node_id.as_bytes(), 0o600)?;
         }
-        let kept = self.move_snapshots_away()?;
-        self.reset.run()?;
-        Ok(kept)
+        Ok(())
     }
 
     /// Renames `snapshots` if it has more than the node's temporary files. It may hold a snapshot
@@ -197,10 +235,6 @@ impl Rebuild {
         Ok(Some(kept))
     }
 
-    fn retry_join(&self) -> &[RetryJoin] {
-        self.config.as_ref().map_or(&[], retry_join)
-    }
-
     fn stored_node_id(&self) -> Option<String> {
         let bytes = read_file(&self.data_dir.join("node-id"), 1024).ok()??;
         let text = String::from_utf8(bytes).ok()?;
@@ -208,25 +242,21 @@ impl Rebuild {
     }
 }
 
-fn retry_join(config: &ServerConfig) -> &[RetryJoin] {
-    match &config.storage {
-        StorageConfig::Raft(raft) => &raft.retry_join,
-        _ => &[],
-    }
-}
-
 /// Asks the `retry_join` nodes for the state of their clusters, compared with cluster `cluster_id`.
 /// That is the cluster of this node.
 pub async fn ask_peers(config: &ServerConfig, cluster_id: Option<&str>) -> Vec<RetryJoinPeer> {
     let own = config.api_addr.as_deref();
-    let asked = retry_join(config).iter().map(|stanza| async move {
+    let StorageConfig::Raft(raft) = &config.storage else { return Vec::new() };
+    let (stanzas, errors) = join_blocks(raft).await;
+    let asked = stanzas.iter().map(|stanza| async move {
         let cluster = match join_target(stanza) {
             Ok(target) => ask(&target, cluster_id, own).await,
             Err(CommandError(why)) => ClusterState::Silent(why),
         };
         RetryJoinPeer { address: stanza.leader_api_addr.clone(), cluster }
     });
-    join_all(asked).await
+    let failed = |why| RetryJoinPeer { address: "auto_join".to_owned(), cluster: ClusterState::Silent(why) };
+    join_all(asked).await.into_iter().chain(errors.into_iter().map(failed)).collect()
 }
 
 async fn ask(target: &JoinTarget, cluster_id: Option<&str>, own: Option<&str>) -> ClusterState {

@@ -7,7 +7,7 @@
 use std::cmp::Reverse;
 use std::path::{Path, PathBuf};
 
-pub use keystead_raft::recovery::RecoveryMode;
+pub use keystead_raft::recovery::{Recovered, RecoveryMode, RecoveryNote};
 use keystead_raft::{Identity, recovery};
 use keystead_storage::{DataDir, StorageError, read_file, refuse_vault_data, write_file_durably};
 use serde::{Deserialize, Serialize};
@@ -39,6 +39,9 @@ pub struct SurvivorReport {
     pub last_term: u64,
     /// Index of the last durable log entry.
     pub last_index: u64,
+    /// Cluster time of the last write, in milliseconds since the Unix epoch. 0 in reports of 0.1.0.
+    #[serde(default)]
+    pub last_time_ms: u64,
     /// Index of the last entry that was applied to the state.
     pub applied_index: u64,
     /// The members of the cluster, as this node knows them.
@@ -159,7 +162,7 @@ pub struct Survivor {
     config: Option<ServerConfig>,
     /// Report about the data of this node.
     pub report: SurvivorReport,
-    /// Whether a previous recovery was interrupted. It will be finished in any case.
+    /// Whether a previous recovery was interrupted, or waits for the first unseal.
     pub pending: bool,
 }
 
@@ -195,12 +198,12 @@ impl Survivor {
     pub fn from_directory(path: &Path) -> Result<Self, CommandError> {
         refuse_vault_data(path)?;
         // `DataDir::open` would create a missing directory.
-        if Identity::load(path)?.is_none() {
+        let Some(identity) = Identity::load(path)? else {
             return Err(recovery::RecoveryError::NoMember { path: path.to_owned() }.into());
-        }
+        };
         refuse_root(path)?;
         let dir = DataDir::open(path)?;
-        let pending = recovery::is_pending(path);
+        let pending = recovery::is_pending(path) || identity.stand_in_ca;
         let report = inspect(&dir)?;
         Ok(Self { dir, config: None, report, pending })
     }
@@ -219,14 +222,17 @@ impl Survivor {
         self.dir.path()
     }
 
-    /// Makes this node the only voter of a new cluster. Returns the id and epoch of that cluster.
+    /// Makes this node the only voter of a new cluster. Returns it, and the end of the old log.
     /// Finishes an interrupted recovery instead, if there is one.
     ///
     /// # Errors
     /// If the disk fails. The recovery can be repeated.
-    pub fn recover(self, mode: RecoveryMode) -> Result<(String, u64), CommandError> {
-        let recovered = recovery::recover(&self.dir, mode)?;
-        Ok((uuid::format(&recovered.cluster_id), recovered.epoch))
+    pub fn recover(
+        self,
+        mode: RecoveryMode,
+        revoke_tokens: bool,
+    ) -> Result<(Recovered, RecoveryNote), CommandError> {
+        Ok(recovery::recover(&self.dir, mode, revoke_tokens)?)
     }
 }
 
@@ -264,6 +270,7 @@ fn inspect(dir: &DataDir) -> Result<SurvivorReport, CommandError> {
         raft_id: format!("{:016x}", held.raft_id),
         last_term: held.last.0,
         last_index: held.last.1,
+        last_time_ms: held.last_ms,
         applied_index: held.applied,
         members: members.collect(),
         external_ca: held.external_ca,
@@ -293,6 +300,7 @@ mod tests {
             raft_id: raft_id(n),
             last_term: last.0,
             last_index: last.1,
+            last_time_ms: 0,
             applied_index: 0,
             members: (1..=5).map(member).collect(),
             external_ca: false,

@@ -25,6 +25,36 @@ struct Restored {
 }
 record!(Restored);
 
+/// The latest recovery from a lost quorum. Writes after its last entry may be lost.
+#[derive(Encode, Decode)]
+pub struct Recovery {
+    /// Cluster time of the first unseal after it.
+    pub at_ms: u64,
+    /// The node whose log was kept.
+    pub node_id: String,
+    /// Term and index of the last entry of that log.
+    pub last: (u64, u64),
+    /// Cluster time of that entry.
+    pub last_ms: u64,
+    /// Whether all tokens were revoked.
+    pub revoked_tokens: bool,
+}
+record!(Recovery);
+
+impl Recovery {
+    /// Storage path of the record.
+    pub const PATH: [&str; 2] = ["core", "recovery"];
+}
+
+/// Returns the cluster time of the latest recovery from a lost quorum. 0 if there was none.
+///
+/// A one-time credential from before it is invalid, because the record of its use may be lost.
+pub fn recovered_ms(txn: &mut Transaction) -> Result<u64, ApiError> {
+    // The record is written only while no request runs.
+    let found = txn.without_dependency(|txn| txn.load::<Recovery>(&Recovery::PATH))?;
+    Ok(found.map_or(0, |recovery| recovery.at_ms))
+}
+
 /// Returns the write that records a snapshot restore or a recovery at the cluster time `at_ms`.
 ///
 /// It must be committed together with the restored state, or before any background work.

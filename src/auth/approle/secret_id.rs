@@ -153,6 +153,11 @@ fn is_valid(secret_id: &SecretId, now_ms: u64) -> bool {
     secret_id.expires_ms.is_none_or(|end| end > now_ms)
 }
 
+/// Whether uses may have been lost with a quorum. Such a secret ID can only be destroyed or replaced.
+fn has_lost_count(secret_id: &SecretId, view: &mut MountView) -> Result<bool, ApiError> {
+    Ok(secret_id.uses_left > 0 && view.is_before_recovery(secret_id.created_ms)?)
+}
+
 /// Checks the secret ID of a login and counts its use. Returns `None` if it is invalid.
 ///
 /// # Errors
@@ -167,6 +172,9 @@ pub(super) fn use_for_login(
     let Some(hash) = hash_of(role, secret, request) else { return Ok(None) };
     let found = load(&folder, &hash, view)?;
     let Some(found) = found.filter(|found| is_valid(found, view.now_ms())) else { return Ok(None) };
+    if has_lost_count(&found, view)? {
+        return Ok(None);
+    }
     let address = request.original.client_address.as_str();
     if !matches_cidrs(&found.cidrs, address) {
         let ip = address.parse::<SocketAddr>().map_or_else(|_| "unknown".to_owned(), |a| a.ip().to_string());
@@ -247,8 +255,10 @@ fn create(
     let hash = hash_of(role, &secret, request)
         .ok_or_else(|| ApiError::invalid("secret_id must be printable text of a reasonable length"))?;
     let folder = role.folder();
-    if load(&folder, &hash, view)?.is_some() {
-        return Err(ApiError::Internal("SecretID is already registered".to_owned()));
+    match load(&folder, &hash, view)? {
+        Some(former) if has_lost_count(&former, view)? => remove(&folder, &hash, &former, view)?,
+        Some(_) => return Err(ApiError::Internal("SecretID is already registered".to_owned())),
+        None => {}
     }
     store(&folder, &hash, &secret_id, view)?;
     view.put(&["accessor", &folder, &secret_id.accessor], &AccessorTarget(hash))?;
@@ -396,8 +406,10 @@ pub(super) fn lookup(
     view: &mut MountView,
 ) -> HandlerResult {
     match find(request, secret.expose(), view)? {
-        Some((_, _, secret_id)) => Ok(ResponseBody::data(secret_id.to_json())),
-        None => Ok(ResponseBody::NoContent),
+        Some((_, _, secret_id)) if !has_lost_count(&secret_id, view)? => {
+            Ok(ResponseBody::data(secret_id.to_json()))
+        }
+        _ => Ok(ResponseBody::NoContent),
     }
 }
 
@@ -408,8 +420,10 @@ pub(super) fn lookup_accessor(
     view: &mut MountView,
 ) -> HandlerResult {
     match find_by_accessor(request, &fields.secret_id_accessor, view)? {
-        Some((_, _, secret_id)) => Ok(ResponseBody::data(secret_id.to_json())),
-        None => {
+        Some((_, _, secret_id)) if !has_lost_count(&secret_id, view)? => {
+            Ok(ResponseBody::data(secret_id.to_json()))
+        }
+        _ => {
             Err(ApiError::NotFoundBecause("failed to find accessor entry for secret_id_accessor".to_owned()))
         }
     }

@@ -6,7 +6,7 @@ use crate::{
     core::Core,
     logical::ApiError,
     secret::SecretString,
-    state::Transaction,
+    state::{Transaction, restores},
     token::{MAX_ANCESTORS, TokenRecord, TokenType, Unsealed, find_by_hash, find_by_token},
 };
 
@@ -26,13 +26,17 @@ impl Core {
 
     /// Whether a token is neither expired nor revoked, by itself or together with an ancestor.
     ///
-    /// A token can also be revoked with its prefix or its auth method.
+    /// A token can also be revoked with its prefix or its auth method. A recovery from a lost quorum
+    /// ends those with limited uses, which include wrapping tokens.
     pub(in crate::core) fn is_valid_token(
         &self,
         record: &TokenRecord,
         unsealed: &Unsealed,
         txn: &mut Transaction,
     ) -> Result<bool, ApiError> {
+        if record.uses_left > 0 && record.created_ms < restores::recovered_ms(txn)? {
+            return Ok(false);
+        }
         let revocations = self.revocations.get(&unsealed.barrier, txn)?;
         let now_ms = txn.now_ms();
         let good = |record: &TokenRecord, txn: &mut Transaction| -> Result<bool, ApiError> {

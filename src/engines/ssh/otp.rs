@@ -111,7 +111,7 @@ pub fn verify(request: &EngineRequest<'_>, fields: VerifyFields, view: &mut Moun
     }
     let path = [FOLDER, &record_name(request, otp.expose())?];
     let Password { username, ip, role, lease_id } = view.get(&path)?.ok_or_else(not_found)?;
-    if !view.is_lease_valid(request, &lease_id)? {
+    if !view.is_lease_valid(request, &lease_id)? || view.is_lease_before_recovery(&lease_id)? {
         return Err(not_found());
     }
     view.delete(&path)?;

@@ -136,6 +136,13 @@ impl Engine for Transit {
         dispatch(&DESCRIPTION.routes, request, view)
     }
 
+    fn restore_warning(&self) -> Option<&'static str> {
+        Some(
+            "Keys and key versions that are newer than the restored data are lost, and their ciphertexts cannot \
+             be decrypted. The next rotation uses the same version number for another key.",
+        )
+    }
+
     fn destructive_tasks(&self) -> &'static [(&'static str, &'static str)] {
         &[
             (store::DELETE, "the key"),

@@ -24,7 +24,7 @@ pub(super) struct RecoveryState {
 }
 
 impl RecoveryState {
-    /// Whether this node was recovered, and has not yet recorded that. Background work must wait.
+    /// Whether this node was recovered, and has not yet recorded that. It stays sealed until then.
     pub fn is_incomplete(&self) -> bool {
         self.is_incomplete.load(Ordering::Acquire)
     }

@@ -3,21 +3,28 @@
 //! The CA's private key is part of the encrypted state, so the offline recovery cannot create it.
 //! Until the recovered node is unsealed, it uses a temporary certificate, and no other node can
 //! join.
+//!
+//! This is a step of the unseal, so no request sees the one-time credentials that it revokes. The
+//! identity is saved last. After a crash, the next unseal repeats the step.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use keystead_raft::{
     CaCertificate, Consensus as _, Directory, DirectoryMember, Identity, PinnedKey, ProposeOutcome, Replica,
+    recovery::RecoveryNote,
 };
 use keystead_storage::{Check, Txn, Write};
 use keystead_tls::{ClusterCa, ClusterId, PeerName};
 
 use crate::{
-    logical::ApiError,
+    lease::{REVOCATIONS_PATH, Revocations},
+    logical::{ApiError, time::rfc3339},
     node::{VaultKeys, VaultNode, sleep_while_running},
     state::{
+        Transaction,
         records::{self, ClusterAuthority},
-        restores,
+        restores::{self, Recovery},
+        seal_vault_record,
     },
 };
 
@@ -25,41 +32,69 @@ use crate::{
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 impl VaultNode {
-    /// Starts the task that creates the cluster CA and the member directory after a recovery.
-    /// It waits until this node is the leader and unsealed.
-    pub(in crate::node) fn complete_recovery_when_unsealed(self: Arc<Self>) {
-        let mut stopping = self.stopping.subscribe();
-        let node = Arc::downgrade(&self);
-        drop(self);
-        tokio::spawn(async move {
-            let mut logged = String::new();
-            loop {
-                let Some(node) = node.upgrade() else { return };
-                let keys = node.keys.current();
-                if let (Some(replica), Some(keys)) = (node.replica(), keys)
-                    && replica.leadership().borrow().is_self
-                {
-                    match node.complete_recovery(&replica, &keys).await {
-                        Ok(()) => {
-                            node.recovery.set_incomplete(false);
-                            node.core().map(|core| core.log_pending_deletions());
-                            return;
-                        }
-                        Err(error) => {
-                            let error = error.to_string();
-                            if error != logged {
-                                tracing::warn!(error, "the recovered cluster has no CA yet; trying again");
-                                logged = error;
-                            }
-                        }
-                    }
-                }
-                drop(node);
-                if !sleep_while_running(&mut stopping, RETRY_INTERVAL).await {
-                    return;
+    /// Completes a recovery, if there is one, with the keys of the unseal in progress.
+    /// It waits until this node is the leader. Returns whether it has completed one.
+    pub(in crate::node) async fn complete_recovery_before_serving(
+        &self,
+        replica: &Replica,
+    ) -> Result<bool, ApiError> {
+        let (mut stopping, mut logged) = (self.stopping.subscribe(), String::new());
+        // A fenced node never gives its keys to requests.
+        while self.recovery.is_incomplete() && self.fence_reason().is_none() {
+            let keys = self.keys.signing().ok_or(ApiError::Sealed)?;
+            let is_leader = replica.leadership().borrow().is_self;
+            if is_leader {
+                let Err(error) = self.complete_recovery(replica, &keys).await else {
+                    self.recovery.set_incomplete(false);
+                    return Ok(true);
+                };
+                if error.to_string() != logged {
+                    logged = error.to_string();
+                    tracing::warn!(
+                        error = logged,
+                        "this node stays sealed until its recovery is recorded; trying again"
+                    );
                 }
             }
+            if !sleep_while_running(&mut stopping, RETRY_INTERVAL).await {
+                return Err(ApiError::Sealed);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Stores the end of the old log, and thereby revokes all one-time credentials.
+    async fn record_recovery(&self, replica: &Replica, keys: &VaultKeys) -> Result<(), ApiError> {
+        let note = RecoveryNote::load(&self.data_dir());
+        let note = note.map_err(|e| ApiError::internal("reading the note of the recovery", &e))?;
+        let RecoveryNote { last, last_ms, revoke_tokens } = note.unwrap_or_else(|| {
+            let applied = replica.state().applied();
+            let last = applied.log_id.unwrap_or_default();
+            RecoveryNote {
+                last: (last.term, last.index),
+                last_ms: applied.cluster_time_ms,
+                revoke_tokens: false,
+            }
         });
+        let (at_ms, node_id) = (replica.cluster_time_ms(), self.settings.node_id.clone());
+        let recovery = Recovery { at_ms, node_id, last, last_ms, revoked_tokens: revoke_tokens };
+        let mut writes = vec![seal_vault_record(keys.barrier(), &Recovery::PATH, &recovery)?];
+        if revoke_tokens {
+            let all = Revocations::with_all_tokens(
+                at_ms,
+                &mut Transaction::begin(&keys.unsealed().barrier, replica),
+            )?;
+            writes.push(seal_vault_record(keys.barrier(), &REVOCATIONS_PATH, &all)?);
+        }
+        commit(replica, Txn { writes, ..Txn::default() }).await?;
+        metrics::counter!("keystead_recoveries_total").increment(1);
+        tracing::warn!(
+            last_index = last.1,
+            last_time = rfc3339(last_ms),
+            revoked_all_tokens = revoke_tokens,
+            "the recovery has revoked all one-time credentials; writes after last_time may be lost"
+        );
+        Ok(())
     }
 
     async fn complete_recovery(&self, replica: &Replica, keys: &VaultKeys) -> Result<(), ApiError> {
@@ -72,6 +107,7 @@ impl VaultNode {
             ClusterAuthority::BuiltIn { ca, .. } if ca.cluster_id() == cluster_id => ca,
             _ => self.write_ca(replica, keys, &identity).await?,
         };
+        self.record_recovery(replica, keys).await?;
         let key = identity.key().map_err(|e| failed("the node's key")(&e))?;
         let (node_id, raft_id) = (identity.node_id.clone(), identity.raft_id);
         let csr = key.csr_der(&node_id, raft_id).map_err(|e| failed("the certificate request")(&e))?;
@@ -120,11 +156,16 @@ impl VaultNode {
             ],
             ..Txn::default()
         };
-        match replica.propose(txn).await {
-            Ok(ProposeOutcome::Applied(_)) => Ok(ca),
-            Ok(other) => Err(ApiError::Busy(format!("the new CA was not written: {other:?}"))),
-            Err(error) => Err(ApiError::Busy(format!("the new CA was not written: {error}"))),
-        }
+        commit(replica, txn).await?;
+        Ok(ca)
+    }
+}
+
+async fn commit(replica: &Replica, txn: Txn) -> Result<(), ApiError> {
+    match replica.propose(txn).await {
+        Ok(ProposeOutcome::Applied(_)) => Ok(()),
+        Ok(other) => Err(ApiError::Busy(format!("the log entry was not applied: {other:?}"))),
+        Err(error) => Err(ApiError::Busy(format!("the log entry was not written: {error}"))),
     }
 }
 

@@ -371,6 +371,10 @@ fn plan_in_place(
     } else if other_key.is_none() {
         keep.push(record_key(keys.barrier(), MountId::VAULT, &REVOCATIONS_PATH)?);
     }
+    if other_key.is_none() {
+        // An older snapshot must not revive the one-time credentials that a recovery has ended.
+        keep.push(record_key(keys.barrier(), MountId::VAULT, &restores::Recovery::PATH)?);
+    }
     let mut leave_out = Vec::new();
     if request.revoke_tokens {
         // Without tokens, the records that refer to tokens are useless.

@@ -372,7 +372,7 @@ impl VaultNode {
     }
 
     /// Makes the installed keys available to requests.
-    /// Before that, it verifies the directory and compares the state with its digest.
+    /// Before that, it verifies the directory and the digest of the state, and completes a recovery.
     async fn publish_keys(&self, replica: &Arc<Replica>, root_generation: u32) -> Result<(), ApiError> {
         replica.verify_directory();
         let slowly = Arc::new(AtomicBool::new(false));
@@ -383,7 +383,12 @@ impl VaultNode {
             // The comparison continues, and fences the node if it finds a difference.
             Err(_) => slowly.store(true, Ordering::Relaxed),
         }
-        self.publish_provisional_keys(replica, root_generation)
+        let was_recovered = self.complete_recovery_before_serving(replica).await?;
+        self.publish_provisional_keys(replica, root_generation)?;
+        if let Some(core) = self.core().filter(|_| was_recovered) {
+            core.log_pending_deletions();
+        }
+        Ok(())
     }
 
     /// Verifies the digest of the whole state. If it is wrong, this node stops serving (is fenced).

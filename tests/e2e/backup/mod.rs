@@ -2,6 +2,7 @@
 
 mod deletions;
 mod fixtures;
+mod promotion;
 mod recover;
 mod restore;
 mod snapshot;

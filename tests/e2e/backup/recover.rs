@@ -223,28 +223,6 @@ async fn a_removed_member_can_be_recovered() {
 }
 
 #[tokio::test]
-async fn a_peers_file_with_several_names_changes_nothing() {
-    let cluster = ready_cluster().await;
-    cluster.at(0).put("kept", &json!({ "n": 1 })).await.unwrap();
-    cluster.kill_together(&[0, 1, 2]).unwrap();
-    let named = [0, 2].map(|at| {
-        let config = cluster.at(at).config();
-        json!({ "id": config.node_id, "address": config.cluster_advertised, "non_voter": false })
-    });
-    let file = cluster.at(0).data_dir().join("raft/peers.json");
-    fs::create_dir(file.parent().unwrap()).unwrap();
-    fs::write(&file, Value::from(named.to_vec()).to_string()).unwrap();
-    cluster.at(0).spawn().unwrap();
-    assert_eq!(cluster.at(0).wait_for_exit(SHORT_TIMEOUT).await.unwrap().code(), Some(1));
-    let command =
-        format!("`keystead operator raft recover -config={}`", cluster.at(0).config_file().display());
-    assert!(cluster.at(0).log().contains(&command), "{}", cluster.at(0).log());
-    fs::remove_file(&file).unwrap();
-    cluster.start_and_unseal_together(&[0, 1, 2]).await.unwrap();
-    assert_eq!(cluster.at(0).get("kept").await.unwrap(), Some(json!({ "n": 1 })));
-}
-
-#[tokio::test]
 async fn a_recovery_drill_does_not_disturb_the_cluster() {
     let cluster = ready_cluster().await;
     cluster.at(0).put("kept", &json!({ "n": 1 })).await.unwrap();

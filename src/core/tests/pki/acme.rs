@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use aws_lc_rs::hmac;
 use aws_lc_rs::signature::{Ed25519KeyPair, KeyPair};
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD as BASE64};
 use serde_json::{Value, json};
@@ -12,7 +13,7 @@ use crate::{
         test_replica::{TestNode, leader, request},
     },
     logical::{HandlerResult, HttpResponse, Operation, ResponseBody},
-    state::{MountTable, Transaction},
+    state::{MountTable, Transaction, restores::Recovery, seal_vault_record},
 };
 
 const BASE: &str = "https://vault/v1/pki/acme/";
@@ -114,6 +115,33 @@ async fn refused_client_without_an_account_writes_nothing() {
     let refused = Client::new(&node).post("new-account", "{}").await;
     assert_eq!(refused["detail"], "a new account needs a key from pki/acme/new-eab");
     assert_eq!(log_index(), before);
+}
+
+#[tokio::test]
+async fn external_binding_from_before_a_recovery_is_refused() {
+    let node = server().await;
+    let new_key = async || match node.write("pki/acme/new-eab", "{}").await.unwrap() {
+        ResponseBody::Logical(response) => json!(response.data),
+        _ => panic!("the response has no data"),
+    };
+    let register = async |key: Value| {
+        let client = Client::new(&node);
+        let header = json!({ "alg": "HS256", "url": format!("{BASE}new-account"), "kid": key["id"] });
+        let jwk = json!({ "kty": "OKP", "crv": "Ed25519", "x": BASE64.encode(client.key.public_key()) });
+        let (header, payload) = (BASE64.encode(header.to_string()), BASE64.encode(jwk.to_string()));
+        let key = hmac::Key::new(hmac::HMAC_SHA256, &BASE64.decode(key["key"].as_str().unwrap()).unwrap());
+        let signature = BASE64.encode(hmac::sign(&key, format!("{header}.{payload}").as_bytes()));
+        let binding = json!({ "protected": header, "payload": payload, "signature": signature });
+        client.post("new-account", &json!({ "externalAccountBinding": binding }).to_string()).await
+    };
+    let old = new_key().await;
+    node.replica.shared.advance(MINUTE);
+    let barrier = &node.node.unsealed().unwrap().barrier;
+    let at_ms = Transaction::begin(barrier, &*node.replica).now_ms();
+    let recovery = Recovery { at_ms, node_id: "n1".into(), last: (1, 1), last_ms: 1, revoked_tokens: false };
+    node.replica.shared.apply_writes(vec![seal_vault_record(barrier, &Recovery::PATH, &recovery).unwrap()]);
+    assert!(register(old).await["detail"].to_string().contains("older than a recovery"));
+    assert_eq!(register(new_key().await).await["status"], "valid");
 }
 
 #[tokio::test]

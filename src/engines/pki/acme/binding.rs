@@ -108,6 +108,10 @@ pub(super) fn redeem(
     let Some(unused) = UnusedKey::load(&id, view)?.filter(|unused| message.has_mac_of(&unused.key)) else {
         return Kind::Unauthorized.fail("the key of the external binding is wrong, or was used before");
     };
+    if view.is_before_recovery(unused.created_ms)? {
+        return Kind::Unauthorized
+            .fail("the key of the external binding is older than a recovery of the vault; get a new one");
+    }
     if unused.directory != directory.path {
         return Kind::Unauthorized.fail(format!("the external binding is for {}directory", unused.directory));
     }

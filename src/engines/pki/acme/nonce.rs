@@ -68,8 +68,9 @@ impl Nonce {
 
     fn signed(&self, request: &EngineRequest<'_>) -> Vec<u8> {
         let content = [&self.last_minute.to_be_bytes()[..], &self.id].concat();
-        let hash =
-            request.secret_hash("acme-nonce", &hex::encode(&content)).expect("it is as short as a token");
+        // A recovery may lose the records of used nonces. It changes the id of the cluster.
+        let text = hex::encode(&content) + request.cluster_id();
+        let hash = request.secret_hash("acme-nonce", &text).expect("it is as short as a token");
         [&content, &hash[..18]].concat()
     }
 

@@ -12,6 +12,7 @@ flags! {
     /// Flags of `operator raft rebuild`.
     pub struct RebuildFlags {
         storage: StorageFlags,
+        keep: bool => "Move the data to a subdirectory, instead of deleting them.",
         yes: bool => "Do not ask for confirmation.",
         force: bool =>
             "Continue even if no leader answers. Data that only this node has are lost permanently.",
@@ -34,15 +35,19 @@ pub fn run(invocation: &mut Invocation<'_, '_>, flags: &RebuildFlags) -> Outcome
             .ui
             .warn("WARNING! No leader of the cluster answers. Data that only this node has are lost.");
     }
-    if !flags.yes && !confirm(invocation)? {
+    if !flags.yes && !confirm(invocation, flags.keep)? {
         return Err(Error::new("Nothing was changed."));
     }
     let next = next_steps(&rebuild);
-    let kept = rebuild.remove_data().map_err(|CommandError(why)| {
+    let (what, kept) = match flags.keep {
+        true => ("data", rebuild.keep_data().map(Some)),
+        false => ("snapshots", rebuild.remove_data()),
+    };
+    let kept = kept.map_err(|CommandError(why)| {
         format!("Error deleting the data: {why}\nRun this command again before you start the server.")
     })?;
     if let Some(kept) = kept {
-        invocation.ui.output(&format!("\nThe snapshots were not deleted. They are in {}.", kept.display()));
+        invocation.ui.output(&format!("\nThe {what} were not deleted. They are in {}.", kept.display()));
     }
     invocation.ui.output(&next);
     Ok(())
@@ -118,10 +123,12 @@ pub fn describe_answer(state: &ClusterState) -> String {
     }
 }
 
-fn confirm(invocation: &mut Invocation<'_, '_>) -> Outcome<bool> {
-    let question =
-        "\nThis deletes all data of this node. Its peers then send them again.\nType \"yes\" to continue: ";
-    invocation.ask_yes_or_no(question)
+fn confirm(invocation: &mut Invocation<'_, '_>, keep: bool) -> Outcome<bool> {
+    let verb = if keep { "moves away" } else { "deletes" };
+    let question = format!(
+        "\nThis {verb} all data of this node. Its peers then send them again.\nType \"yes\" to continue: "
+    );
+    invocation.ask_yes_or_no(&question)
 }
 
 fn next_steps(rebuild: &Rebuild) -> String {
@@ -143,7 +150,7 @@ fn next_steps(rebuild: &Rebuild) -> String {
         _ => String::new(),
     };
     format!(
-        "\nThe data are deleted. Next steps:\n\
+        "\nThe node is empty. Next steps:\n\
          1. {join}\n{enrol}\
          2. Enter the unseal keys of the cluster on this node (operator unseal).\n\
          3. The node {place}\n   \

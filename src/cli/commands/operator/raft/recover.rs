@@ -5,10 +5,11 @@ use std::path::PathBuf;
 use super::rebuild::describe_answer;
 use crate::{
     cli::{Error, Invocation, Outcome, commands::server::StorageFlags, flags, output},
+    logical::{time::rfc3339, uuid},
     server::{
         CommandError,
         rebuild::ClusterState,
-        recover::{Ranking, RecoveryMode, Survivor, SurvivorReport, rank},
+        recover::{Ranking, RecoveryMode, RecoveryNote, Survivor, SurvivorReport, rank},
     },
 };
 
@@ -22,6 +23,9 @@ flags! {
             "File that another survivor wrote with -inspect -out; can be given more than once.",
         new_cluster: bool =>
             "For tests with a copy of a disk: create a separate cluster. The original cluster keeps running.",
+        revoke_tokens: bool =>
+            "Revoke all tokens, also root tokens, and their leased secrets. Otherwise a token works again if \
+             its revocation was lost.",
         yes: bool => "Do not ask for confirmation.",
         force: bool =>
             "Recover this node even if another survivor has newer data, or the cluster has a leader. Those \
@@ -37,7 +41,8 @@ pub fn run(invocation: &mut Invocation<'_, '_>, flags: &RecoverFlags) -> Outcome
     }
     let others = flags.from.iter().map(|path| SurvivorReport::read(path)).collect::<Result<Vec<_>, _>>()?;
     let survivor = open(invocation, &flags.storage)?;
-    let ranking = rank(&survivor.report, &others)?;
+    // A recovery that has begun has changed what the reports are compared with.
+    let ranking = rank(&survivor.report, if survivor.pending { &[] } else { &others })?;
     invocation.ui.output(&summary(&survivor, &ranking));
     if flags.inspect {
         if let Some(out) = &flags.out {
@@ -54,7 +59,7 @@ pub fn run(invocation: &mut Invocation<'_, '_>, flags: &RecoverFlags) -> Outcome
         check_quorum_lost(invocation, flags, &survivor)?;
     }
     let best = ranking.survivors[0];
-    if best.raft_id != survivor.report.raft_id && !survivor.pending {
+    if best.raft_id != survivor.report.raft_id {
         let text = format!(
             "Node {:?} has newer data. Recover that one, and delete the data of this one (operator raft rebuild).",
             best.node_id
@@ -67,15 +72,37 @@ pub fn run(invocation: &mut Invocation<'_, '_>, flags: &RecoverFlags) -> Outcome
         invocation.ui.warn(&format!("WARNING! {text}"));
     }
     invocation.ui.output(&consequences(&survivor.report, mode));
+    invocation.ui.output(if flags.revoke_tokens { ALL_TOKENS } else { LOST_REVOCATIONS });
     if !flags.yes && !invocation.ask_yes_or_no("Type \"yes\" to continue: ")? {
         return Err(Error::new("Nothing was changed."));
     }
     let (node_id, external_ca) = (survivor.report.node_id.clone(), survivor.report.external_ca);
-    let (cluster_id, epoch) = survivor.recover(mode).map_err(|CommandError(why)| {
+    let (recovered, note) = survivor.recover(mode, flags.revoke_tokens).map_err(|CommandError(why)| {
         format!("Error recovering the node: {why}\nRun this command again. It continues where it stopped.")
     })?;
-    invocation.ui.output(&next_steps(&node_id, &cluster_id, epoch, external_ca, mode));
+    invocation.ui.output(&loss_window(&note));
+    let cluster_id = uuid::format(&recovered.cluster_id);
+    invocation.ui.output(&next_steps(&node_id, &cluster_id, recovered.epoch, external_ca, mode));
     Ok(())
+}
+
+const LOST_REVOCATIONS: &str =
+    "A token works again if its revocation was lost. To revoke all tokens, use -revoke-tokens.";
+const ALL_TOKENS: &str = "\
+All tokens will be revoked. Without a login, you need `operator generate-root`, and for that
+enable_unauthenticated_access = [\"generate-root\"] in the configuration. Remove the option afterwards.";
+
+/// Says which writes the recovered node may lack, and what follows from that.
+fn loss_window(note: &RecoveryNote) -> String {
+    let tokens = if note.revoke_tokens { "all tokens" } else { "wrapping tokens, use-limited tokens" };
+    format!(
+        "\nThe last entry has index {} and was written at {}. Later writes may be lost.\n\
+         The first unseal revokes {tokens}, use-limited secret IDs and other one-time credentials.\n\
+         The number of a lost version of a transit key or a KV secret will be used again. Ciphertexts of a lost key\n\
+         version cannot be decrypted.",
+        note.last.1,
+        rfc3339(note.last_ms)
+    )
 }
 
 /// Rejects the recovery while the cluster has a leader.
@@ -142,6 +169,7 @@ fn summary(survivor: &Survivor, ranking: &Ranking<'_>) -> String {
         row("Vault", report.vault_id.clone()),
         row("Cluster", format!("{}, epoch {}", report.cluster_id, report.epoch)),
         row("Last Log Entry", last(report)),
+        row("Last Write", rfc3339(report.last_time_ms)),
         row("Applied", format!("index {}", report.applied_index)),
     ];
     for member in &report.members {
@@ -164,7 +192,7 @@ fn summary(survivor: &Survivor, ranking: &Ranking<'_>) -> String {
 fn losses(survivor: &Survivor, ranking: &Ranking<'_>) -> String {
     let report = &survivor.report;
     if survivor.pending {
-        return "An earlier recovery of this node was interrupted. It will be completed.".to_owned();
+        return "An earlier recovery of this node is not complete. This command continues it.".to_owned();
     }
     let unproven = report.last_index.saturating_sub(report.applied_index);
     let tail = match unproven {
@@ -227,7 +255,8 @@ fn next_steps(node_id: &str, cluster_id: &str, epoch: u64, external_ca: bool, mo
         "\nNode {node_id} is the only voter of cluster {cluster_id}, epoch {epoch}. Next steps:\n\
          1. Start it and enter the unseal keys (operator unseal). They have not changed.\n{ca}   \
          Scheduled deletions wait for their whole period again (read sys/pending-deletions).\n   \
-         If writes were lost, repeat the latest revocations of certificates in pki mounts.\n"
+         Read sys/storage/raft/recovery. It names the mounts that may have lost leases, rotated passwords,\n   \
+         revocations of certificates or key versions.\n"
     );
     if mode == RecoveryMode::Copy {
         return first

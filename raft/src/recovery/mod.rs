@@ -7,6 +7,10 @@
 //!
 //! Finally the log is purged. Joining nodes then get the state and no entries of the old cluster,
 //! which they would refuse.
+//!
+//! With [`Selection`], several survivors find the one with the newest log.
+
+mod selection;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,6 +25,7 @@ use keystead_storage::{
 };
 use keystead_tls::{ClusterCa, ClusterId, PeerName};
 
+pub use self::selection::{NamedNode, Position, Selection};
 use crate::{
     codec::DecodeError,
     log::entry::{self, Body, Payload},
@@ -33,6 +38,7 @@ use crate::{
 };
 
 const FILE: &str = "recovery";
+const NOTE_FILE: &str = "recovered";
 const FORMAT: u8 = 1;
 const MAX_BYTES: u64 = 1 << 20;
 /// Number of bytes of the log that are applied at once.
@@ -56,7 +62,7 @@ pub enum RecoveryError {
         /// The data directory.
         path: PathBuf,
     },
-    /// The plan of an interrupted recovery is damaged.
+    /// The plan or the note of a recovery is damaged.
     #[error("{path} is damaged ({source}); remove it and run the recovery again")]
     Damaged {
         /// The file.
@@ -100,6 +106,8 @@ pub struct DataSummary {
     pub epoch: u64,
     /// Term and index of the last log entry.
     pub last: (u64, u64),
+    /// Cluster time of the last write, in milliseconds since the Unix epoch.
+    pub last_ms: u64,
     /// Index of the last entry in the flushed state.
     pub applied: u64,
     /// Members of the newest membership.
@@ -131,16 +139,36 @@ pub struct Recovered {
     pub epoch: u64,
 }
 
+/// What a recovery leaves for the first unseal, because it cannot write encrypted records itself.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, bincode::Encode, bincode::Decode)]
+pub struct RecoveryNote {
+    /// Term and index of the last entry of the old cluster.
+    pub last: (u64, u64),
+    /// Cluster time of its last write, in milliseconds since the Unix epoch.
+    pub last_ms: u64,
+    /// Whether all tokens must be revoked.
+    pub revoke_tokens: bool,
+}
+
+impl RecoveryNote {
+    /// Reads the note of the latest recovery of a data directory. Release 0.1.0 writes none.
+    ///
+    /// # Errors
+    /// When the file is damaged or cannot be read.
+    pub fn load(data_dir: &Path) -> Result<Option<Self>, RecoveryError> {
+        load(data_dir.join(NOTE_FILE))
+    }
+}
+
+fn load<T: bincode::Decode<()>>(path: PathBuf) -> Result<Option<T>, RecoveryError> {
+    let Some(bytes) = read_file(&path, MAX_BYTES)? else { return Ok(None) };
+    let decoded = decode_file(&bytes, FORMAT, "format of a recovery");
+    decoded.map(Some).map_err(|source| RecoveryError::Damaged { path, source })
+}
+
 impl Plan {
     fn path(data_dir: &Path) -> PathBuf {
         data_dir.join(FILE)
-    }
-
-    fn load(data_dir: &Path) -> Result<Option<Self>, RecoveryError> {
-        let path = Self::path(data_dir);
-        let Some(bytes) = read_file(&path, MAX_BYTES)? else { return Ok(None) };
-        let plan = decode_file(&bytes, FORMAT, "format of a recovery");
-        plan.map(Some).map_err(|source| RecoveryError::Damaged { path, source })
     }
 
     fn remove(data_dir: &Path) -> Result<(), RecoveryError> {
@@ -171,8 +199,7 @@ pub fn inspect(dir: &DataDir, look: impl FnOnce(&dyn EncryptedState)) -> Result<
     let identity = identity_of(dir)?;
     let (log, state) = keystead_storage::open(dir)?;
     look(&state);
-    let last = log.bounds().last.or(state.applied().log_id).unwrap_or_default();
-    let (membership, directory) = newest_members(&log, &state)?;
+    let LogEnd { last, last_ms, membership, directory } = log_end(&log, &state)?;
     let directory = directory.adapted_to_cluster(identity.cluster_id, identity.epoch, identity.raft_id);
     let members = membership.iter().flat_map(|membership| {
         let voters: BTreeSet<u64> = membership.voter_ids().collect();
@@ -189,7 +216,8 @@ pub fn inspect(dir: &DataDir, look: impl FnOnce(&dyn EncryptedState)) -> Result<
         raft_id: identity.raft_id,
         cluster_id: identity.cluster_id,
         epoch: identity.epoch,
-        last: (last.term, last.index),
+        last,
+        last_ms,
         applied: state.applied().log_id.map_or(0, |id| id.index),
         members: members.collect(),
         removed: directory.is_tombstoned(identity.raft_id),
@@ -222,21 +250,30 @@ fn after_applied(
     Ok(())
 }
 
-/// The newest membership and directory in state and log. An invalid directory counts as empty.
-fn newest_members(
-    log: &dyn RaftLog,
-    state: &dyn EncryptedState,
-) -> Result<(Option<RaftMembership>, Directory), RecoveryError> {
+/// What holds if the whole log is applied.
+struct LogEnd {
+    /// Term and index of the last entry.
+    last: (u64, u64),
+    /// Cluster time of the last command.
+    last_ms: u64,
+    membership: Option<RaftMembership>,
+    /// An invalid directory counts as empty.
+    directory: Directory,
+}
+
+fn log_end(log: &dyn RaftLog, state: &dyn EncryptedState) -> Result<LogEnd, RecoveryError> {
     let opened =
         |record: &Bytes| Directory::decode(record).map(|(directory, _)| directory).unwrap_or_default();
     let key = Directory::key();
     let mut directory = state.get(&key)?.map(|record| opened(&record.value)).unwrap_or_default();
     let applied = state.applied();
-    let mut newest = None;
+    let (mut newest, mut last_ms) = (None, applied.cluster_time_ms);
     let mut look = |id: &LogId, payload: &Bytes| {
         match entry::decode(payload).map_err(|e| damaged(id, e))? {
             Payload::Membership(membership) => newest = Some(membership),
-            Payload::Command { body: Body::Txn(txn), .. } => {
+            Payload::Command { header, body, .. } => {
+                last_ms = last_ms.max(header.cluster_time_ms);
+                let Body::Txn(txn) = body else { return Ok(()) };
                 for write in txn.writes {
                     if let Write::Put { key: written, value } = write
                         && written == key
@@ -245,7 +282,7 @@ fn newest_members(
                     }
                 }
             }
-            Payload::Command { .. } | Payload::Blank => {}
+            Payload::Blank => {}
         }
         Ok::<_, RecoveryError>(())
     };
@@ -256,7 +293,8 @@ fn newest_members(
     after_applied(log, applied.log_id.map_or(0, |id| id.index), end, |records| {
         records.iter().try_for_each(|record| look(&record.log_id, &record.payload))
     })?;
-    Ok((newest, directory))
+    let last = log.bounds().last.or(applied.log_id).unwrap_or_default();
+    Ok(LogEnd { last: (last.term, last.index), last_ms, membership: newest, directory })
 }
 
 /// Whether the recovered cluster replaces the lost one or is a copy for a drill.
@@ -269,34 +307,41 @@ pub enum RecoveryMode {
 }
 
 /// Makes a stopped node the only voter of a new cluster, after the old one lost its quorum.
-/// Finishes an interrupted recovery first.
+/// Until the node is unsealed, a second call finishes the same recovery. It can add `revoke_tokens`.
 ///
 /// # Errors
 /// When the data is damaged or the disk fails. The recovery may be repeated.
-pub fn recover(dir: &DataDir, mode: RecoveryMode) -> Result<Recovered, RecoveryError> {
-    if let Some(recovered) = finish(dir)? {
-        return Ok(recovered);
-    }
+pub fn recover(
+    dir: &DataDir,
+    mode: RecoveryMode,
+    revoke_tokens: bool,
+) -> Result<(Recovered, RecoveryNote), RecoveryError> {
     let identity = identity_of(dir)?;
-    let plan = {
+    let (LogEnd { last, last_ms, .. }, voted) = {
         let (log, state) = keystead_storage::open(dir)?;
-        let last = log.bounds().last.or(state.applied().log_id).unwrap_or_default();
-        let voted = log.vote().map_or(0, |vote| vote.term);
-        let mut cluster_id = [0; 16];
-        getrandom::fill(&mut cluster_id).expect("the operating system's generator works");
-        Plan {
-            from_cluster: identity.cluster_id,
-            cluster_id,
-            epoch: match mode {
-                RecoveryMode::Successor => identity.epoch + 1,
-                RecoveryMode::Copy => 1,
-            },
-            last: (last.term, last.index),
-            term: voted.max(last.term) + 1,
-        }
+        (log_end(&log, &state)?, log.vote().map_or(0, |vote| vote.term))
     };
+    let is_repeated = identity.stand_in_ca || is_pending(dir.path());
+    let earlier = if is_repeated { RecoveryNote::load(dir.path())? } else { None };
+    let mut note = earlier.unwrap_or(RecoveryNote { last, last_ms, revoke_tokens });
+    note.revoke_tokens |= revoke_tokens;
+    write_file_durably(&dir.path().join(NOTE_FILE), &encode_file(&note, FORMAT), 0o600)?;
+    if let Some(recovered) = finish(dir)? {
+        return Ok((recovered, note));
+    }
+    if is_repeated && mode == RecoveryMode::Successor && identity.epoch > 1 {
+        return Ok((Recovered { cluster_id: identity.cluster_id, epoch: identity.epoch }, note));
+    }
+    let mut cluster_id = [0; 16];
+    getrandom::fill(&mut cluster_id).expect("the operating system's generator works");
+    let epoch = match mode {
+        RecoveryMode::Successor => identity.epoch + 1,
+        RecoveryMode::Copy => 1,
+    };
+    let plan =
+        Plan { from_cluster: identity.cluster_id, cluster_id, epoch, last, term: voted.max(last.0) + 1 };
     write_file_durably(&Plan::path(dir.path()), &encode_file(&plan, FORMAT), 0o600)?;
-    carry_out(dir, &identity, &plan)
+    Ok((carry_out(dir, &identity, &plan)?, note))
 }
 
 /// Finishes an interrupted recovery of a data directory, if there is one.
@@ -304,7 +349,7 @@ pub fn recover(dir: &DataDir, mode: RecoveryMode) -> Result<Recovered, RecoveryE
 /// # Errors
 /// When the data is damaged or the disk fails. The recovery may be repeated.
 pub fn finish(dir: &DataDir) -> Result<Option<Recovered>, RecoveryError> {
-    let Some(plan) = Plan::load(dir.path())? else { return Ok(None) };
+    let Some(plan) = load(Plan::path(dir.path()))? else { return Ok(None) };
     let identity = identity_of(dir)?;
     carry_out(dir, &identity, &plan).map(Some)
 }
@@ -442,10 +487,16 @@ mod tests {
         survivor(&dir);
         let held = inspect(&dir, |_| ()).unwrap();
         assert_eq!((held.last, held.applied, held.members.len()), ((2, 5), 2, 3));
-        let recovered = recover(&dir, RecoveryMode::Successor).unwrap();
+        let (recovered, note) = recover(&dir, RecoveryMode::Successor, false).unwrap();
         assert_ne!(recovered.cluster_id, [7; 16]);
         check(&dir, recovered);
         assert_eq!(finish(&dir).unwrap(), None);
+        assert_eq!((note.last, note.revoke_tokens), ((2, 5), false));
+        // A repetition can add the revocation, but not take it back.
+        for revoke_tokens in [true, false] {
+            let again = recover(&dir, RecoveryMode::Successor, revoke_tokens).unwrap();
+            assert_eq!(again, (recovered, RecoveryNote { revoke_tokens: true, ..note }));
+        }
     }
 
     #[test]
@@ -467,7 +518,7 @@ mod tests {
         wait_for(|done| log.append(vec![LogEntry { log_id, payload }], done)).unwrap();
         drop((log, state));
         assert!(inspect(&dir, |_| ()).unwrap().removed);
-        recover(&dir, RecoveryMode::Successor).unwrap();
+        recover(&dir, RecoveryMode::Successor, false).unwrap();
         assert!(!inspect(&dir, |_| ()).unwrap().removed);
     }
 
@@ -496,8 +547,9 @@ mod tests {
     fn directory_without_member_is_refused() {
         let base = tempfile::tempdir().unwrap();
         let dir = DataDir::open(base.path()).unwrap();
-        assert!(matches!(recover(&dir, RecoveryMode::Successor), Err(RecoveryError::NoMember { .. })));
+        assert!(matches!(recover(&dir, RecoveryMode::Successor, false), Err(RecoveryError::NoMember { .. })));
+        survivor(&dir);
         std::fs::write(Plan::path(dir.path()), [1; 30]).unwrap();
-        assert!(matches!(recover(&dir, RecoveryMode::Successor), Err(RecoveryError::Damaged { .. })));
+        assert!(matches!(recover(&dir, RecoveryMode::Successor, false), Err(RecoveryError::Damaged { .. })));
     }
 }
