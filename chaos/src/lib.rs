@@ -22,7 +22,7 @@ pub mod stacks;
 
 pub use keystead_drill::{
     Builder, CertFiles, Cli, Client, Cluster, Direction, Error, Load, Node, NodeConfig, Output, Pki, Process,
-    Response, Result, SmallDisk, client, cluster, load, node, ports, process, softhsm, wait,
+    Response, Result, SmallDisk, client, cluster, load, node, ports, process, sites, softhsm, wait,
 };
 
 pub use faults::{Clock, Errno, Faults, FileOp, Rule};

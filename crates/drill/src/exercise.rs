@@ -3,10 +3,11 @@
 use std::{
     cell::{Cell, RefCell},
     fmt,
+    ops::Range,
     path::{Path, PathBuf},
     pin::pin,
     str::FromStr,
-    time::{Duration, Instant},
+    time::{Duration, Instant, SystemTime},
 };
 
 use keystead_client::documents::InitKeys;
@@ -19,6 +20,7 @@ use crate::{
     client::parse,
     load::WriteOutcome,
     measurement::{Measurement, RestoredSnapshot, Verdict, millis, precise_millis},
+    sites::{self, EAST, WEST},
     small_disk::SmallDisk,
     softhsm, wait,
 };
@@ -72,11 +74,15 @@ pub enum Drill {
     HsmLoss,
     /// All nodes lose their disks, and a snapshot is restored.
     Restore,
+    /// The voters move to the standby site, and back.
+    SiteSwitch,
+    /// The active site is lost. The standby site is promoted, and the lost one returns as standby.
+    SiteLoss,
 }
 
 impl Drill {
     /// All failover drills.
-    pub const ALL: [Self; 8] = [
+    pub const ALL: [Self; 10] = [
         Self::LeaderKill,
         Self::LeaderTransfer,
         Self::NodeLoss,
@@ -85,6 +91,8 @@ impl Drill {
         Self::DiskFull,
         Self::HsmLoss,
         Self::Restore,
+        Self::SiteSwitch,
+        Self::SiteLoss,
     ];
 
     /// Returns the name of the drill on the command line.
@@ -98,6 +106,8 @@ impl Drill {
             Self::DiskFull => "disk-full",
             Self::HsmLoss => "hsm-loss",
             Self::Restore => "restore",
+            Self::SiteSwitch => "site-switch",
+            Self::SiteLoss => "site-loss",
         }
     }
 
@@ -112,17 +122,27 @@ impl Drill {
             Self::DiskFull => "the disk of the leader fills up",
             Self::HsmLoss => "the HSM is gone while a node restarts",
             Self::Restore => "all disks are lost, and a snapshot is restored",
+            Self::SiteSwitch => "the voters move to the standby site and back",
+            Self::SiteLoss => "the active site is lost, and the standby site is promoted",
         }
     }
 
     /// Returns the default limit for the time without writes (RTO).
     pub fn max_rto(self) -> Duration {
         Duration::from_secs(match self {
-            Self::LeaderTransfer | Self::NodeLoss | Self::HsmLoss => 3,
+            Self::LeaderTransfer | Self::NodeLoss | Self::HsmLoss | Self::SiteSwitch => 3,
             Self::LeaderKill | Self::Partition | Self::DiskFull => 5,
             Self::SlowNetwork => 10,
+            Self::SiteLoss => 60,
             Self::Restore => 300,
         })
+    }
+
+    fn node_count(self) -> usize {
+        match self {
+            Self::SiteSwitch | Self::SiteLoss => EAST.len() + WEST.len(),
+            _ => NODES.len(),
+        }
     }
 }
 
@@ -202,7 +222,7 @@ pub async fn run(
     let backup = settings.backup.as_ref().filter(|_| drill == Drill::Restore);
     measured.snapshot = backup.map(|backup| backup.snapshot.clone());
     let mut abort = pin!(abort);
-    progress("starting three nodes");
+    progress("starting the nodes");
     let start = Box::pin(DrillCluster::start(drill, settings, backup.is_none()));
     let mut logs = None;
     let result = match supervise(start, START_TIMEOUT, &mut abort).await {
@@ -279,14 +299,14 @@ struct DrillCluster {
 }
 
 impl DrillCluster {
-    /// Starts three nodes. With `initialize`, they form a vault with KV v2 at `secret/`.
+    /// Starts the nodes. With `initialize`, they form a vault with KV v2 at `secret/`.
     async fn start(
         drill: Drill,
         settings: &Settings<'_>,
         initialize: bool,
     ) -> std::result::Result<Self, Stop> {
         let directory = tempfile::tempdir().map_err(Error::io("temporary directory"))?;
-        let builder = builder(settings);
+        let builder = builder(drill, settings);
         let (mut disks, mut tokens) = (Vec::new(), None);
         let cluster = match drill {
             _ if !initialize => Box::pin(builder.start()).await?,
@@ -298,6 +318,7 @@ impl DrillCluster {
                 }
                 cluster
             }
+            Drill::SiteSwitch | Drill::SiteLoss => Box::pin(sites::start(builder)).await?,
             Drill::DiskFull => {
                 for at in NODES {
                     let disk = SmallDisk::mount(directory.path().join(at.to_string()));
@@ -322,10 +343,10 @@ impl DrillCluster {
 }
 
 /// Returns the settings of the cluster.
-fn builder(settings: &Settings<'_>) -> Builder {
+fn builder(drill: Drill, settings: &Settings<'_>) -> Builder {
     let (storage, listener, lines) =
         (settings.storage_lines.clone(), settings.listener_lines.clone(), settings.lines.clone());
-    Builder::new(&settings.binary, NODES.len()).configure(move |_, config| {
+    Builder::new(&settings.binary, drill.node_count()).configure(move |_, config| {
         config.storage_lines.extend(storage.iter().cloned());
         config.listener_lines.extend(listener.iter().cloned());
         config.lines.extend(lines.iter().cloned());
@@ -368,6 +389,8 @@ struct Exercise<'a> {
     load: Load,
     /// When the writers were told to stop.
     load_stopped: Cell<Option<Duration>>,
+    /// The period whose writes may be lost, according to the promotion of the standby site.
+    loss_window: Cell<Option<Range<SystemTime>>>,
     measured: RefCell<Measurement>,
     progress: RefCell<&'a mut dyn FnMut(&str)>,
 }
@@ -383,7 +406,16 @@ impl<'a> Exercise<'a> {
         let clients: Vec<Client> = site.cluster.nodes().iter().map(Node::client).collect();
         let load = Load::start_with_failover(&clients, if backup.is_some() { 0 } else { WRITERS }, PAUSE);
         let (measured, progress) = (RefCell::new(measured), RefCell::new(progress));
-        Self { drill, site, backup, load, load_stopped: Cell::new(None), measured, progress }
+        Self {
+            drill,
+            site,
+            backup,
+            load,
+            load_stopped: Cell::new(None),
+            loss_window: Cell::new(None),
+            measured,
+            progress,
+        }
     }
 
     fn report(&self, step: &str) {
@@ -415,7 +447,9 @@ impl<'a> Exercise<'a> {
         self.load.wait_for_writes(WRITES).await?;
         let history = self.stop_load().await?;
         self.report("reading all writes back");
-        let lost = saved.unwrap_or(history).lost(cluster, &NODES).await?;
+        let saved = saved.or_else(|| Some(history.split(&self.loss_window.take()?).1));
+        let nodes: Vec<usize> = (0..self.drill.node_count()).collect();
+        let lost = saved.unwrap_or(history).lost(cluster, &nodes).await?;
         self.measured.borrow_mut().lost_writes = Some(lost);
         Ok(())
     }
@@ -469,6 +503,12 @@ impl<'a> Exercise<'a> {
                 new_leader().await?;
                 disks[leader].clear()
             }
+            Drill::SiteSwitch => {
+                sites::switch(cluster, WEST).await?;
+                self.load.wait_for_writes(WRITES).await?;
+                sites::switch(cluster, EAST).await
+            }
+            Drill::SiteLoss => self.lose_active_site().await,
             Drill::HsmLoss => self.restart_without_hsm(standby).await,
             Drill::Restore => {
                 cluster.kill_together(&NODES)?;
@@ -479,6 +519,23 @@ impl<'a> Exercise<'a> {
                 self.restore(&self.test_snapshot(), cluster.shares()).await
             }
         }
+    }
+
+    /// Kills the active site, promotes the standby site, and lets the lost nodes join it.
+    async fn lose_active_site(&self) -> Result<()> {
+        let cluster = &self.site.cluster;
+        cluster.kill_together(&EAST)?;
+        let lost_at = SystemTime::now();
+        self.report("promoting the standby site");
+        let window = sites::promote(cluster).await?;
+        let behind = lost_at.duration_since(window.start).unwrap_or_default();
+        self.measured.borrow_mut().loss_window_ms = Some(millis(behind));
+        self.loss_window.set(Some(window));
+        self.report("the lost site joins as standby");
+        for at in EAST {
+            sites::rejoin(cluster, at).await?;
+        }
+        sites::wait_until_ready(cluster.at(WEST[0])).await
     }
 
     /// Makes the HSM unavailable, restarts a standby, and makes the HSM available again.

@@ -27,6 +27,7 @@ pub mod node;
 mod pki;
 pub mod ports;
 pub mod process;
+pub mod sites;
 mod small_disk;
 pub mod softhsm;
 pub mod wait;

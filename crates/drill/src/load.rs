@@ -2,11 +2,12 @@
 
 use std::{
     collections::BTreeMap,
+    ops::Range,
     sync::{
         Arc, Mutex, PoisonError,
         atomic::{AtomicBool, AtomicUsize, Ordering},
     },
-    time::{Duration, Instant},
+    time::{Duration, Instant, SystemTime},
 };
 
 use serde_json::{Value, json};
@@ -43,6 +44,8 @@ pub struct Sample {
 #[derive(Debug, Default, Clone)]
 pub struct History {
     writes: BTreeMap<String, WriteOutcome>,
+    /// When each write has ended, by the wall clock.
+    ends: BTreeMap<String, SystemTime>,
     /// All writes, in the order in which they ended.
     pub samples: Vec<Sample>,
     /// Error responses.
@@ -53,6 +56,14 @@ impl History {
     /// Returns the number of writes with this outcome.
     pub fn count(&self, outcome: WriteOutcome) -> usize {
         self.writes.values().filter(|write| **write == outcome).count()
+    }
+
+    /// Splits the writes into those that have ended in this period and all others. Both have no samples.
+    pub fn split(&self, period: &Range<SystemTime>) -> (Self, Self) {
+        let (within, others) =
+            self.writes.clone().into_iter().partition(|(path, _)| period.contains(&self.ends[path]));
+        let part = |writes| Self { writes, ends: self.ends.clone(), ..Self::default() };
+        (part(within), part(others))
     }
 
     /// Returns how many acknowledged writes are missing on at least one of these nodes.
@@ -269,6 +280,7 @@ async fn write(client: &Client, path: &str, begun: Instant, history: &Mutex<Hist
         history.refusals.push(error.to_string());
     }
     history.samples.push(Sample { ended_at: begun.elapsed(), took: sent.elapsed(), outcome: ended });
+    history.ends.insert(path.into(), SystemTime::now());
     history.writes.insert(path.into(), ended);
     ended
 }

@@ -7,6 +7,8 @@ use serde::{Deserialize, Serialize};
 /// Limit for one request, unless the limit for the recovery time is higher.
 /// A node without a quorum answers after five or six seconds.
 const REQUEST_LIMIT_MS: u32 = 10_000;
+/// Limit for the period whose writes the loss of a site may destroy.
+const LOSS_WINDOW_LIMIT_MS: u32 = 5_000;
 
 /// A write: its end and duration in milliseconds, and whether it was acknowledged.
 /// The end counts from the start of the first write.
@@ -61,8 +63,10 @@ pub struct Measurement {
     pub max_without_writes_ms: u32,
     /// Duration of the slowest request.
     pub slowest_ms: Option<u32>,
-    /// Number of acknowledged writes that were lost.
+    /// Number of acknowledged writes that were lost, apart from those of the loss window.
     pub lost_writes: Option<usize>,
+    /// After the loss of a site: time from the last entry of the standby site to the loss (RPO).
+    pub loss_window_ms: Option<u32>,
     /// The operator's snapshot, if the drill used one.
     pub snapshot: Option<RestoredSnapshot>,
     /// Number of acknowledged writes.
@@ -124,12 +128,18 @@ impl Measurement {
 
     /// Returns whether requests failed during a planned change of the leader, which must cause none.
     pub fn has_unexpected_errors(&self) -> bool {
-        self.errors > 0 && self.drill == crate::Drill::LeaderTransfer.name()
+        self.errors > 0
+            && matches!(self.drill.parse(), Ok(crate::Drill::LeaderTransfer | crate::Drill::SiteSwitch))
     }
 
     /// Returns whether the operator's snapshot is older than its limit.
     pub fn has_old_snapshot(&self) -> bool {
         self.snapshot.as_ref().is_some_and(|snapshot| snapshot.age_s > snapshot.max_age_s)
+    }
+
+    /// Returns whether the standby site was further behind than its limit.
+    pub fn misses_rpo(&self) -> bool {
+        self.loss_window_ms > Some(LOSS_WINDOW_LIMIT_MS)
     }
 
     /// Compares all values with their limits, and sets the verdict.
@@ -145,6 +155,8 @@ impl Measurement {
         let old = self.snapshot.as_ref().filter(|_| self.has_old_snapshot());
         let missed = [
             (lost > 0).then(|| format!("{lost} acknowledged writes were lost")),
+            self.misses_rpo()
+                .then(|| above("the standby site was behind by", self.loss_window_ms, LOSS_WINDOW_LIMIT_MS)),
             self.misses_rto().then(|| {
                 above("the cluster accepted no write for", self.without_writes_ms, self.max_without_writes_ms)
             }),
@@ -217,6 +229,7 @@ mod tests {
         for (mut bad, reason) in [
             (Measurement { lost_writes: Some(3), ..good.clone() }, "3 acknowledged writes were lost"),
             (measured(Drill::LeaderKill, 9_000), "accepted no write for 7.49 s; the limit is 5 s"),
+            (Measurement { loss_window_ms: Some(6_000), ..good.clone() }, "behind by 6 s; the limit is 5 s"),
             (Measurement { slowest_ms: Some(15_000), ..good.clone() }, "took 15 s; the limit is 10 s"),
             (measured(Drill::LeaderTransfer, 1_520), "2 requests failed"),
             (Measurement { snapshot: Some(old), ..good.clone() }, "is 26 h 5 min old; the limit is 25 h"),

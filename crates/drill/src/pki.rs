@@ -60,8 +60,16 @@ impl Pki {
     /// # Errors
     /// [`Error::Tls`] and [`Error::Io`].
     pub fn issue(&self, name: &str) -> Result<CertFiles> {
+        self.issue_for(name, IpAddr::V4(Ipv4Addr::LOCALHOST))
+    }
+
+    /// Like [`issue`](Self::issue), but for another IP address.
+    ///
+    /// # Errors
+    /// [`Error::Tls`] and [`Error::Io`].
+    pub fn issue_for(&self, name: &str, address: IpAddr) -> Result<CertFiles> {
         let dns = ["localhost".to_owned()];
-        let ips = [IpAddr::V4(Ipv4Addr::LOCALHOST)];
+        let ips = [address];
         let (cert, key) = issue::issue_certificate(&self.ca_pem, &self.ca_key, &dns, &ips, DAYS)?;
         let files = CertFiles {
             cert: self.directory.join(format!("{name}.pem")),

@@ -169,6 +169,19 @@ async fn drills_of_lost_disks_and_seals_lose_no_write() {
 }
 
 #[tokio::test]
+#[ignore = "tests/run --all: six nodes"]
+async fn the_drill_of_a_lost_site_loses_no_earlier_write() {
+    let results = passed(&Workplace::new(), &[Drill::SiteLoss]).await;
+    assert!(results[0]["loss_window_ms"].is_u64(), "{results:?}");
+}
+
+#[tokio::test]
+#[ignore = "tests/run --long: six nodes, and `cluster::two_sites` has a switch, too"]
+async fn the_drill_of_a_site_switch_passes_at_scale() {
+    passed(&Workplace::new(), &[Drill::SiteSwitch]).await;
+}
+
+#[tokio::test]
 async fn a_drill_above_its_limit_fails() {
     let place = Workplace::new();
     let output = place.run(&["-max-rto=50ms", "leader-kill"], "").await;

@@ -44,6 +44,7 @@ pub fn data_lost(drill: &Measurement) -> String {
         (_, None) => "not checked".to_owned(),
         // The age of a test snapshot says nothing about the operator's backups.
         (_, Some(0)) if drill.drill == Drill::Restore.name() => "all since the backup".to_owned(),
+        (_, Some(0)) if drill.loss_window_ms.is_some() => format!("last {}", time(drill.loss_window_ms)),
         (_, Some(lost)) => format!("{lost} writes"),
     }
 }
@@ -74,7 +75,7 @@ pub fn render(run: &DrillRun) -> String {
     let cluster = if run.live {
         "One client writes to a running cluster."
     } else {
-        "Each drill uses a temporary cluster of three nodes. Four clients write to it, and change the node after a \
+        "Each drill uses a temporary cluster, with three nodes in each site. Four clients write to it, and change the node after a \
          failed request."
     };
     format!(
@@ -123,7 +124,11 @@ fn row(drill: &Measurement) -> String {
             verdict(drill.verdict)
         ),
         cell(time(drill.without_writes_ms), drill.misses_rto(), Some(seconds(drill.max_without_writes_ms))),
-        cell(data_lost(drill), drill.lost_writes > Some(0) || drill.has_old_snapshot(), max_age),
+        cell(
+            data_lost(drill),
+            drill.lost_writes > Some(0) || drill.has_old_snapshot() || drill.misses_rpo(),
+            max_age,
+        ),
         cell(time(drill.slowest_ms), drill.has_slow_request(), max_request),
         cell(failed_requests(drill), drill.has_unexpected_errors(), None),
         cell(time(drill.recovered_ms), false, None),
