@@ -279,7 +279,7 @@ impl fmt::Debug for Barrier {
 const _: () = {
     const fn wiped<T: zeroize::ZeroizeOnDrop>() {}
     wiped::<aes::Aes256>();
-    wiped::<aes_siv::siv::Aes256Siv>();
+    wiped::<keystead_ciphers::Siv>();
     wiped::<sha2::block_api::Sha256VarCore>();
     const fn shared<T: Send + Sync>() {}
     shared::<Barrier>();

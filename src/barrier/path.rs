@@ -7,7 +7,7 @@
 
 use std::fmt;
 
-use aes_siv::{KeyInit as _, siv::Aes256Siv};
+use keystead_ciphers::Siv;
 
 use super::aad::Aad;
 use crate::secret::PathKey;
@@ -134,8 +134,7 @@ impl PathSealer {
         let mut sealed = vec![0; SIV_LEN + segment.len()];
         let (siv, text) = sealed.split_at_mut(SIV_LEN);
         text.copy_from_slice(segment.as_bytes());
-        let tag = self.with_cipher(|cipher| cipher.encrypt_inout_detached([aad(folder)], text.into()));
-        siv.copy_from_slice(&tag.expect("AES-SIV accepts one header"));
+        siv.copy_from_slice(&self.with_cipher(|cipher| cipher.encrypt(&aad(folder), text)));
         Ok(sealed)
     }
 
@@ -175,17 +174,15 @@ impl PathSealer {
 
     /// Calls `work` with the cipher, then overwrites the stack: `aes-siv` leaves copies of the AES
     /// key there.
-    fn with_cipher<R>(&self, work: impl FnOnce(&mut Aes256Siv) -> R) -> R {
-        crate::secret::wiping_stack::<STACK_BYTES, R>(|| work(&mut Aes256Siv::new(self.0.expose().into())))
+    fn with_cipher<R>(&self, work: impl FnOnce(&mut Siv) -> R) -> R {
+        crate::secret::wiping_stack::<STACK_BYTES, R>(|| work(&mut Siv::new(self.0.expose())))
     }
 }
 
-fn decrypt(cipher: &mut Aes256Siv, aad: &[u8], sealed: &[u8]) -> Result<String, PathError> {
+fn decrypt(cipher: &mut Siv, aad: &[u8], sealed: &[u8]) -> Result<String, PathError> {
     let (siv, text) = sealed.split_first_chunk::<SIV_LEN>().ok_or(PathError::Malformed)?;
     let mut text = text.to_vec();
-    cipher
-        .decrypt_inout_detached([aad], text.as_mut_slice().into(), siv.into())
-        .map_err(|_| PathError::NotAuthentic)?;
+    cipher.decrypt(aad, &mut text, siv).map_err(|_| PathError::NotAuthentic)?;
     String::from_utf8(text).map_err(|_| PathError::Malformed)
 }
 

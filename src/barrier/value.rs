@@ -3,9 +3,7 @@
 //! Random nonces of 96 bits can repeat after very many encryptions. With GCM-SIV, unlike GCM, that
 //! reveals only whether two values at one path are equal.
 
-use aes_gcm_siv::aead::AeadInOut;
-use aes_gcm_siv::{Aes256GcmSiv, KeyInit};
-use zeroize::ZeroizeOnDrop;
+use keystead_ciphers::GcmSiv;
 
 use super::aad::Aad;
 use super::{RecordType, VaultId};
@@ -63,19 +61,14 @@ pub fn value_key_term(sealed: &[u8]) -> Result<u32, OpenValueError> {
 /// A barrier key with its precomputed key schedule.
 pub(super) struct ValueCipher {
     term: u32,
-    cipher: Locked<Cipher>,
+    cipher: Locked<GcmSiv>,
 }
-
-struct Cipher(Aes256GcmSiv);
-
-/// It contains only AES round keys, which are zeroized on drop, see the assertion in `mod.rs`.
-impl ZeroizeOnDrop for Cipher {}
 
 impl ValueCipher {
     /// Creates the cipher for a barrier key. `term` is the key term.
     pub(super) fn new(term: u32, key: &BarrierKey) -> Self {
         // The key schedule begins with the key. It is built on the stack, and then moved.
-        let build = || Locked::new(Cipher(Aes256GcmSiv::new(key.expose().into())));
+        let build = || Locked::new(GcmSiv::new(key.expose()));
         let cipher = wiping_stack::<{ 128 << 10 }, _>(build);
         Self { term, cipher }
     }
@@ -111,10 +104,8 @@ impl ValueCipher {
         sealed.extend_from_slice(&nonce);
         sealed.extend_from_slice(plaintext);
         let aad = self.aad(vault, record_type, path);
-        let cipher = &self.cipher.expose().0;
-        let encrypt = || cipher.encrypt_inout_detached(&nonce.into(), &aad, (&mut sealed[TEXT_AT..]).into());
-        let tag =
-            wiping_stack::<STACK_BYTES, _>(encrypt).expect("values are below the limit of RFC 8452, 64 GiB");
+        let encrypt = || self.cipher.expose().encrypt(&nonce, &aad, &mut sealed[TEXT_AT..]);
+        let tag = wiping_stack::<STACK_BYTES, _>(encrypt);
         sealed.extend_from_slice(&tag);
         sealed
     }
@@ -132,9 +123,7 @@ impl ValueCipher {
         let nonce: [u8; 12] = header[NONCE_AT..].try_into().expect("the nonce has 12 bytes");
         let aad = self.aad(vault, record_type, path);
         let mut plaintext = SecretBytes::from(text.to_vec());
-        let cipher = &self.cipher.expose().0;
-        let decrypt =
-            || cipher.decrypt_inout_detached(&nonce.into(), &aad, plaintext.as_mut().into(), tag.into());
+        let decrypt = || self.cipher.expose().decrypt(&nonce, &aad, plaintext.as_mut(), tag);
         wiping_stack::<STACK_BYTES, _>(decrypt).map_err(|_| OpenValueError::NotAuthentic)?;
         Ok(plaintext)
     }
@@ -161,8 +150,7 @@ mod tests {
         let key: [u8; 32] = std::array::from_fn(|n| u8::from(n == 0));
         let nonce: [u8; 12] = std::array::from_fn(|n| u8::from(n == 0) * 3);
         let mut text = hex::decode("0200000000000000").unwrap();
-        let cipher = Aes256GcmSiv::new(&key.into());
-        let tag = cipher.encrypt_inout_detached(&nonce.into(), &[1], text.as_mut_slice().into()).unwrap();
+        let tag = GcmSiv::new(&key).encrypt(&nonce, &[1], &mut text);
         assert_eq!(
             hex::encode([&text[..], &tag[..]].concat()),
             "1de22967237a813291213f267e3b452f02d01ae33e4ec854"
