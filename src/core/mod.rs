@@ -126,7 +126,7 @@ impl Core {
             lease_review: tokio::sync::Mutex::default(),
             recount: tokio::sync::Mutex::default(),
             reencryption: tokio::sync::Mutex::default(),
-            running_tasks: Mutex::default(),
+            running_tasks: background::RunningTasks::default(),
             engine_gauges: Mutex::default(),
             warnings: Mutex::default(),
         })

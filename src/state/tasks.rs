@@ -191,25 +191,29 @@ pub fn all(mount: MountId, txn: &mut Transaction) -> Result<Vec<Task>, ApiError>
     }
 }
 
-/// Returns the oldest due tasks of a mount: `limit` without a queue, and `per_queue` of each queue.
-///
-/// The transaction does not depend on them.
-pub fn due(
-    mount: MountId,
-    limit: usize,
-    per_queue: usize,
-    txn: &Transaction,
-) -> Result<Vec<TaskId>, ApiError> {
+/// Returns the queues of a mount that have tasks. The transaction does not depend on them.
+pub fn queues(mount: MountId, txn: &Transaction) -> Result<Vec<String>, ApiError> {
     let (mut found, mut after) = (Vec::new(), None);
-    find_due(mount, &[DUE], &SHIFTS, limit, &mut found, txn)?;
     loop {
-        for queue in txn.more_names(mount, &[DUE, QUEUES], &mut after, 1_000)? {
-            find_due(mount, &[DUE, QUEUES, &queue.name], &SHIFTS, found.len() + per_queue, &mut found, txn)?;
-        }
+        found.extend(
+            txn.more_names(mount, &[DUE, QUEUES], &mut after, 1_000)?.into_iter().map(|queue| queue.name),
+        );
         if after.is_none() {
-            break;
+            return Ok(found);
         }
     }
+}
+
+/// Returns the oldest due tasks of a queue, or those without one. The transaction does not depend on them.
+pub fn due(
+    mount: MountId,
+    queue: Option<&str>,
+    limit: usize,
+    txn: &Transaction,
+) -> Result<Vec<TaskId>, ApiError> {
+    let folder = queue.map_or(vec![DUE], |queue| vec![DUE, QUEUES, queue]);
+    let mut found = Vec::new();
+    find_due(mount, &folder, &SHIFTS, limit, &mut found, txn)?;
     Ok(found)
 }
 

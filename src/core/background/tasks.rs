@@ -4,11 +4,16 @@
 //! also removes it from the schedule. So its writes take effect exactly once, even if two leaders
 //! run it. A task that fails is scheduled again, later after each failure.
 
-use std::{collections::HashSet, sync::Arc, time::Duration};
+use std::{
+    collections::{HashMap, HashSet},
+    sync::{Arc, Weak},
+    time::Duration,
+};
 
 use futures_util::future::join_all;
 use keystead_raft::{Consensus, ProposeError, ProposeOutcome};
 use parking_lot::Mutex;
+use tokio::sync::Semaphore;
 
 use super::{Progress, catch_panic, into_entry, report};
 use crate::{
@@ -29,6 +34,9 @@ const MAX_PER_MOUNT: usize = 64;
 const MAX_PER_QUEUE: usize = 16;
 /// Maximum number of tasks of all mounts that run at a time.
 const MAX_RUNNING: usize = 1_024;
+/// Maximum number of tasks that one search of a queue returns. Each search passes over the deleted
+/// records of completed tasks, so searches must be rare.
+const BATCH: usize = 512;
 /// Maximum number of times that one run starts again, after a preparation or a conflict.
 const MAX_ATTEMPTS: usize = 10;
 /// Time for which a step waits for the tasks that it has started. Slower ones go on without it.
@@ -40,37 +48,76 @@ const MAX_RETRY_S: u64 = 3_600;
 /// The same for a task with a queue, such as the revocation of a secret.
 const MAX_QUEUED_RETRY_S: u64 = 300;
 
-/// The tasks that run on this node.
-pub(in crate::core) type RunningTasks = Mutex<HashSet<(MountId, TaskId)>>;
+/// A queue of a mount. `None` stands for the tasks without a queue.
+type Queue = (MountId, Option<String>);
+
+/// The tasks that run on this node, or wait for their turn.
+pub(in crate::core) struct RunningTasks {
+    ids: Mutex<HashSet<(MountId, TaskId)>>,
+    /// The turns of each queue. Every [`Run`] of the queue has a reference.
+    queues: Mutex<HashMap<Queue, Weak<Semaphore>>>,
+    turns: Semaphore,
+}
+
+impl Default for RunningTasks {
+    fn default() -> Self {
+        Self { ids: Mutex::default(), queues: Mutex::default(), turns: Semaphore::new(MAX_RUNNING) }
+    }
+}
+
+impl RunningTasks {
+    /// Returns the turns of a queue, unless there are tasks for all of them.
+    fn free_turns(&self, queue: &Queue) -> Option<Arc<Semaphore>> {
+        let max = if queue.1.is_some() { MAX_PER_QUEUE } else { MAX_PER_MOUNT };
+        let mut queues = self.queues.lock();
+        queues.retain(|_, turns| turns.strong_count() > 0);
+        let known = queues.entry(queue.clone()).or_default();
+        if known.strong_count() >= max {
+            return None;
+        }
+        let turns = known.upgrade().unwrap_or_else(|| Arc::new(Semaphore::new(max)));
+        *known = Arc::downgrade(&turns);
+        Some(turns)
+    }
+}
+
+/// A due task, with the turns of its queue.
+struct Run {
+    mount: MountId,
+    id: TaskId,
+    turns: Arc<Semaphore>,
+}
 
 impl Core {
     /// Starts the due tasks of all enabled mounts.
     pub(crate) async fn task_step(self: &Arc<Self>) -> Result<Progress, ApiError> {
-        let runs = self.due_tasks()?.into_iter().map(|key| {
-            let core = Arc::clone(self);
-            self.runtime.spawn(async move {
-                let (mount, id) = &key;
-                let result = match catch_panic(core.run_task(*mount, id)).await {
-                    Err(error) => core.postpone_task(*mount, id, &error).await,
-                    result => result,
-                };
-                core.running_tasks.lock().remove(&key);
-                if result == Ok(Progress::More) {
-                    // The next task of its queue can start.
-                    tasks::wake();
-                }
-                // For example, the record of the task is damaged.
-                result.inspect_err(|error| report("tasks", error))
-            })
-        });
+        let runs =
+            self.due_tasks()?.into_iter().map(|run| self.runtime.spawn(Arc::clone(self).run_in_turn(run)));
         Ok(match tokio::time::timeout(STEP_WAIT, join_all(runs)).await {
             Ok(ended) if !ended.iter().any(|run| matches!(run, Ok(Ok(Progress::More)))) => Progress::Done,
             _ => Progress::More,
         })
     }
 
+    async fn run_in_turn(self: Arc<Self>, Run { mount, id, turns }: Run) -> Result<Progress, ApiError> {
+        let result = {
+            let _turns = (turns.acquire().await, self.running_tasks.turns.acquire().await);
+            match catch_panic(Box::pin(self.run_task(mount, &id))).await {
+                Err(error) => Box::pin(self.postpone_task(mount, &id, &error)).await,
+                result => result,
+            }
+        };
+        self.running_tasks.ids.lock().remove(&(mount, id));
+        if result == Ok(Progress::More) && turns.available_permits() > 0 {
+            // The queue has room for more tasks.
+            tasks::wake();
+        }
+        // For example, the record of the task is damaged.
+        result.inspect_err(|error| report("tasks", error))
+    }
+
     /// Returns due tasks that do not run yet, and marks them as running.
-    fn due_tasks(&self) -> Result<Vec<(MountId, TaskId)>, ApiError> {
+    fn due_tasks(&self) -> Result<Vec<Run>, ApiError> {
         let (unsealed, replica) = self.open()?;
         let is_disk_full = replica.disk_shortage().is_some_and(|shortage| !shortage.accepts_deletes);
         // The tasks in the copy of a real vault would revoke its secrets and change its passwords.
@@ -80,13 +127,16 @@ impl Core {
         let mut txn = Transaction::begin(&unsealed.barrier, &*replica);
         let mut due = Vec::new();
         for mount in &self.mounts.table(&unsealed.barrier, &mut txn)?.mounts {
-            // Running tasks are still due, so this also limits their number. An error is in the log,
-            // and must not stop the other mounts.
-            let ids = tasks::due(mount.id, MAX_PER_MOUNT, MAX_PER_QUEUE, &txn).unwrap_or_default();
-            due.extend(ids.into_iter().map(|id| (mount.id, id)));
+            // An error is in the log, and must not stop the other mounts.
+            let names = tasks::queues(mount.id, &txn).unwrap_or_default();
+            for queue in names.into_iter().map(Some).chain([None]).map(|name| (mount.id, name)) {
+                let Some(turns) = self.running_tasks.free_turns(&queue) else { continue };
+                let ids = tasks::due(mount.id, queue.1.as_deref(), BATCH, &txn).unwrap_or_default();
+                due.extend(ids.into_iter().map(|id| Run { mount: mount.id, id, turns: turns.clone() }));
+            }
         }
-        let mut running = self.running_tasks.lock();
-        due.retain(|key| running.len() < MAX_RUNNING && running.insert(key.clone()));
+        let mut running = self.running_tasks.ids.lock();
+        due.retain(|run| running.insert((run.mount, run.id.clone())));
         Ok(due)
     }
 
@@ -99,6 +149,10 @@ impl Core {
         let mut is_lease = false;
         for _ in 0..MAX_ATTEMPTS {
             let Ok((unsealed, replica)) = self.open() else { return Ok(Progress::Done) };
+            // The task may have waited long for its turn.
+            if !replica.leadership().borrow().is_self {
+                return Ok(Progress::Done);
+            }
             let mut txn = Transaction::begin(&unsealed.barrier, &*replica);
             txn.set_prepared(prepared.clone())?;
             let table = self.mounts.table(&unsealed.barrier, &mut txn)?;
