@@ -50,7 +50,7 @@ impl Query {
         const EXTENSIONS: Tag = Tag::ContextSpecific { constructed: true, number: TagNumber::N2 };
         let request = (bytes.len() <= MAX_BYTES).then(|| Vec::<AnyRef<'_>>::from_der(bytes))?.ok()?;
         let fields: Vec<AnyRef<'_>> = request.first()?.decode_as().ok()?;
-        let field = |tag| fields.iter().find(|field| field.tag() == tag);
+        let field = |kind| fields.iter().find(|field| field.tag().assert_eq(kind).is_ok());
         let extensions: Vec<Extension> =
             field(EXTENSIONS).map_or(Ok(Vec::new()), |field| decode_der(field.value())).ok()?;
         let nonce = extensions.into_iter().find(is_nonce).map(|nonce| Extension { critical: false, ..nonce });
