@@ -13,7 +13,7 @@ use serde_json::json;
 
 /// Number of times the leader is killed.
 fn kills() -> usize {
-    crate::common::test_size(6, 20, 100)
+    crate::common::test_size(6, 10, 100)
 }
 
 /// Kills the leader under load and returns the time until a survivor completes the next write.

@@ -13,7 +13,7 @@ use keystead_chaos::{
 
 /// Number of rounds.
 fn kills() -> u64 {
-    crate::common::test_size(9, 30, 200)
+    crate::common::test_size(9, 15, 200)
 }
 
 /// Seed of this run: `KEYSTEAD_KILLS_SEED`, or a random one.

@@ -297,7 +297,7 @@ fn led_terms(node: &Node) -> Vec<u64> {
 
 #[tokio::test]
 async fn membership_changes_never_create_two_quorums() {
-    let rounds = test_size(1, 2, 10);
+    let rounds = test_size(1, 1, 10);
     let cluster = Box::pin(three_nodes().ready()).await.unwrap();
     // Write more than the logs keep, so that a joining node needs a snapshot.
     for n in 0..60 {

@@ -1,9 +1,9 @@
 //! The secrets engine `database`, with real PostgreSQL and MariaDB servers.
 
 mod clients;
-mod run;
-mod rotation;
 mod faults;
+mod rotation;
+mod run;
 pub mod server;
 mod tls;
 mod users;
