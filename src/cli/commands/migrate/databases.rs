@@ -18,6 +18,10 @@ const PAUSED: &str = "disable_automated_rotation";
 /// The fields of a connection that are written, but not compared. The target can have its own user.
 const OWN_FIELDS: [&str; 4] = ["username", "tls_certificate_key", "verify_connection", PAUSED];
 
+/// How the target takes over a static role. Each write of such a role needs its `username`.
+const TAKE_OVER: &str =
+    "write username and disable_automated_rotation=false to the target, and run rotate-role there";
+
 impl Migration<'_, '_> {
     /// Copies the content of a mount.
     pub async fn copy_database(&self, mount: &str) -> Result<(), RequestError> {
@@ -31,11 +35,16 @@ impl Migration<'_, '_> {
         let Some(mut source) = connection(&self.source, path).await? else {
             return Ok(only_in_target(target.is_some()));
         };
+        // The target would refuse it, but a dry run does not ask the target.
+        let plugin = source.get("plugin_name").and_then(Value::as_str).unwrap_or_default();
+        if !plugin.starts_with("postgresql-") && !plugin.starts_with("mysql-") {
+            let reason = format!("{plugin} is not supported yet; keep the old server for its roles");
+            return Ok(CopyResult::Failed(reason));
+        }
         // Only the operator verifies a connection, so this shows that it has its password.
         let is_verified = target.as_ref().is_some_and(|target| is_set(target, "verify_connection"));
-        if target.is_some() && !is_verified {
-            let remedy = "write them to the target, with verify_connection=true";
-            self.report(path, format!("the password and a private key cannot be read; {remedy}"));
+        if let Some(target) = target.as_ref().filter(|_| !is_verified) {
+            self.report(path, describe_missing_login(target));
         }
         let is_rotated = has_schedule(&source) && !is_set(&source, PAUSED);
         if is_rotated && target.as_ref().is_some_and(|target| is_set(target, PAUSED)) {
@@ -70,7 +79,7 @@ impl Migration<'_, '_> {
             (Some(source), false) => source,
             (None, true) => return Ok(CopyResult::Unchanged),
             (None, false) => {
-                let reason = format!("no server rotates this password; write {PAUSED}=false to the target");
+                let reason = format!("no server rotates this password; {TAKE_OVER}");
                 return Ok(CopyResult::Failed(reason));
             }
             (Some(_), true) => {
@@ -78,8 +87,8 @@ impl Migration<'_, '_> {
                 return Ok(CopyResult::Failed(reason.to_owned()));
             }
         };
-        let remedy = format!("delete the role there after its clients have moved, and write {PAUSED}=false");
-        self.report(path, format!("the source rotates this password; {remedy} to the target"));
+        let remedy = "delete the role there after its clients have moved";
+        self.report(path, format!("the source rotates this password; {remedy}, {TAKE_OVER}"));
         source.insert(PAUSED.to_owned(), true.into());
         let change = match target.map(|target| differences(&source, &target)) {
             None => Change::Add(MISSING),
@@ -107,6 +116,20 @@ async fn connection(api: &Api, path: &str) -> Result<Option<Fields>, RequestErro
     }
     fields.retain(|name, _| !name.ends_with("plugin_version") && !is_time(name));
     Ok(Some(fields))
+}
+
+/// Says what the operator has to write to the copy of a connection.
+fn describe_missing_login(connection: &Fields) -> String {
+    // Without placeholders in the URL, `username` and `password` have no effect.
+    let (problem, url) = match hides_password(connection) {
+        true => (
+            "connection_url has the login of the source",
+            "a connection_url with {{username}}:{{password}}, ",
+        ),
+        false => ("the password cannot be read", ""),
+    };
+    let key = if is_set(connection, "tls_certificate") { "private_key, " } else { "" };
+    format!("{problem}; write {url}{key}username, password and verify_connection=true to the target")
 }
 
 /// Reads the settings and the password of a static role.

@@ -81,7 +81,8 @@ pub const COMMANDS: &[Command] = &[
                 $ export VAULT_FROM_TOKEN=...\n    \
                 $ {program} migrate vault -from=https://old.example:8200 -from-ca-cert=old-ca.pem\n\n\
                 It copies kv secrets and transit keys with all versions, policies, entities and groups, the \
-                roles of auth methods and CAs, quotas, and the settings of mounts. Only -allow-key-export changes the source. At the \
+                roles of auth methods and CAs, database connections and roles, quotas, and the settings of \
+                mounts. Only -allow-key-export changes the source. At the \
                 end it compares both servers, and lists each difference and each restriction of the source that it \
                 cannot copy.\n\n\
                 Run the command again to continue after an interruption, or to copy what was added to the source \

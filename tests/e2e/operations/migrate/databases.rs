@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use super::{Vault, assert_to_do, delete, migrate, read, write};
+use super::{Vault, assert_to_do, delete, migrate, read, reason, write};
 use crate::{
     common::one_node,
     databases::server::{Database, Kind},
@@ -41,10 +41,12 @@ async fn vault_owns_the_passwords_until_the_takeover() {
         async || migrate(&vault, &cluster, "root", &["-path=db/", "-path=sys/policies/password/"]).await;
     let to_do = [
         ("db/config/ms", "not supported yet"),
-        ("db/config/my", "cannot be read"),
-        (ROLE, "the source rotates"),
+        ("db/config/my", "write a connection_url with {{username}}:{{password}}"),
+        (ROLE, "have moved, write username and"),
         ("db/config/pg", "cannot be read"),
     ];
+    let (_, plan) = migrate(&vault, &cluster, "root", &["-path=db/", "-dry-run"]).await;
+    assert!(reason(&plan, "db/config/ms").contains("not supported yet"), "{plan:#}");
     assert_to_do(&run().await, &to_do);
 
     write(&target, "db/config/pg", json!({ "password": "postgres", "verify_connection": true })).await;
