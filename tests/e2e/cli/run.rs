@@ -38,6 +38,24 @@ async fn renewal_passes_a_sealed_and_a_hanging_node() {
 }
 
 #[tokio::test]
+async fn token_is_revoked_past_a_hanging_node() {
+    let answer =
+        async || r#"{"lease_id":"a/1","lease_duration":600,"data":{"A":"1"},"auth":{"client_token":"t"}}"#;
+    let healthy = Router::new().fallback(answer);
+    let hanging = healthy.clone().route("/v1/auth/token/revoke-self", put(std::future::pending::<()>));
+    let mut addresses = Vec::new();
+    for router in [hanging, healthy] {
+        let (listener, _) = listen().await;
+        addresses.push(format!("http://{}", listener.local_addr().unwrap()));
+        tokio::spawn(async { axum::serve(listener, router).await });
+    }
+    let (home, address) = (tempfile::tempdir().unwrap(), format!("-address={}", addresses.join(",")));
+    let cli = Cli::new(BINARY.as_ref(), home.path()).with("VAULT_ROLE_ID", "r");
+    let output = cli.run(&["run", &address, "-method=approle", "-secret=a", "--", "true"]).await.unwrap();
+    assert!(output.code == 0 && output.stderr.is_empty(), "{output:?}");
+}
+
+#[tokio::test]
 async fn program_is_stopped_at_the_maximum_ttl() {
     let (listener, address) = listen().await;
     let lease = async || r#"{"lease_id":"a/1","lease_duration":6,"renewable":true,"data":{"A":"1"}}"#;

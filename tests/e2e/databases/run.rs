@@ -25,7 +25,7 @@ IDLE='for _ in $(seq 400); do sleep 0.3; done'
 "#;
 
 /// Each script with its output.
-const CASES: [(&str, &str); 12] = [
+const CASES: [(&str, &str); 14] = [
     (
         "echo in | run long -- sh -c 'cat; echo $username $VAULT_TOKEN.; exit 42'",
         "in\nv-root-long-... .\ncode 42",
@@ -52,6 +52,15 @@ const CASES: [(&str, &str); 12] = [
         "export T=$VAULT_TOKEN; run revoked -- sh -c \
          'VAULT_TOKEN=$T keystead lease revoke -prefix db/creds/revoked >/dev/null; exec sleep 100'",
         "Stopping \"sh\", because the lease of db/creds/revoked has ended or was revoked: lease ...code 2",
+    ),
+    (
+        "token; export T=$VAULT_TOKEN; run short -- sh -c \
+         'VAULT_TOKEN=$T keystead token revoke -self >/dev/null; exec sleep 100'",
+        "Stopping \"sh\", because the token has ended or was revoked. ...code 2",
+    ),
+    (
+        "run long -secret=db/creds/short -rename=username=U -rename=password=P -- printenv U username",
+        "v-root-long-...\nv-root-short-...\ncode 0",
     ),
     // Ctrl-C in a terminal arrives once.
     (

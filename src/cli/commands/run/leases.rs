@@ -88,7 +88,10 @@ impl Lease {
                 Ok(Ok(end)) => (deadline, failure) = (end - margin, None),
                 Ok(Err(_)) | Err(_) if is_at_end => {}
                 Ok(Err(error)) if has_ended(&error) => {
-                    return format!("{} has ended or was revoked: {}", self.name, error.cause());
+                    return match error.status() {
+                        Some(403) => "the token has ended or was revoked".to_owned(),
+                        _ => format!("{} has ended or was revoked: {}", self.name, error.cause()),
+                    };
                 }
                 Ok(Err(error)) => failure = Some(error.cause()),
                 Err(_) => failure = Some("its time has run out".to_owned()),
@@ -127,7 +130,7 @@ impl Lease {
                 break;
             }
         }
-        Some(format!("WARNING! The lease {id} may stay valid until it or its token ends: {}", cause?))
+        Some(format!("WARNING! The lease {id} is not revoked yet: {}", cause?))
     }
 }
 
@@ -150,7 +153,7 @@ pub fn has_ended(error: &RequestError) -> bool {
 }
 
 /// Sends a request that may run twice, and repeats it during a failover.
-async fn send_with_retries(
+pub async fn send_with_retries(
     session: &Session,
     method: &str,
     path: &str,

@@ -1,13 +1,19 @@
 //! The login of `run`. Credentials come from files or variables, because all users of a machine can
 //! see the arguments of a process.
 
+use std::sync::atomic::Ordering;
+
 use keystead_client::POD_TOKEN_FILE;
 use serde_json::Value;
 use zeroize::Zeroizing;
 
-use super::{super::logical::trim_path, leases::has_ended};
+use super::{
+    super::logical::trim_path,
+    FORWARDS_SIGNALS,
+    leases::{has_ended, send_with_retries},
+};
 use crate::{
-    cli::{Context, Error, Invocation, Outcome, Session, Ui, flags},
+    cli::{Context, Error, Invocation, Outcome, RequestError, Session, Ui, flags},
     client::Token,
     logical::json,
 };
@@ -57,7 +63,7 @@ pub fn with_session<T>(
     // A batch token cannot be revoked, and a token with few uses ends with its last use.
     let may_be_used_up = auth("num_uses").as_u64().is_some_and(|uses| (1..=secrets as u64).contains(&uses));
     if auth("token_type") != "batch"
-        && let Err(error) = session.send("PUT", "auth/token/revoke-self", None)
+        && let Err(error) = revoke_token(&session)
         && !(may_be_used_up && error.status() == Some(403))
         && !has_ended(&error)
     {
@@ -67,6 +73,15 @@ pub fn with_session<T>(
         ));
     }
     outcome
+}
+
+fn revoke_token(session: &Session) -> Result<(), RequestError> {
+    let path = "auth/token/revoke-self";
+    // After a child, SIGTERM no longer ends this process, so a node that hangs must not hold it for long.
+    match FORWARDS_SIGNALS.load(Ordering::Relaxed) {
+        true => session.block_on(send_with_retries(session, "PUT", path, None)).map(drop),
+        false => session.send("PUT", path, None).map(drop),
+    }
 }
 
 /// Refuses flags of another method. Otherwise a forgotten `-method` would select the user's token.

@@ -52,6 +52,9 @@ static FORWARDS_SIGNALS: AtomicBool = AtomicBool::new(false);
 flags! {
     struct RunFlags {
         secret: Vec<String> => "Path of a secret, as for \"kv get\"; can be given more than once.",
+        rename: Vec<String> =>
+            "Another name for the variable of a field, as FIELD=NAME or PATH:FIELD=NAME; can be given \
+             more than once.",
         login: LoginFlags,
     }
 }
@@ -66,6 +69,7 @@ fn run(invocation: &mut Invocation<'_, '_>, flags: &RunFlags) -> Outcome {
             "This command does not support -output-curl-string, -output-policy and -wrap-ttl. Use them with \"kv get\".",
         ));
     }
+    let variables = Variables::new(&flags.rename)?;
     if process::id() == 1 {
         exit_on_signal().map_err(|error| format!("Cannot install the signal handlers: {error}"))?;
     }
@@ -75,7 +79,8 @@ fn run(invocation: &mut Invocation<'_, '_>, flags: &RunFlags) -> Outcome {
     command.args(arguments);
     let unstarted = login::with_session(invocation, &flags.login, names.len(), |session, ui| {
         let mut leases = Vec::new();
-        let outcome = match read_all(session, &names, &mut leases).map(|all| all.apply_to(&mut command)) {
+        let variables = read_all(session, ui, &names, variables, &mut leases);
+        let outcome = match variables.map(|all| all.apply_to(&mut command)) {
             Ok(()) if leases.is_empty() => return Ok(Some(command)),
             Ok(()) => session.block_on(supervise(session, ui, command, &mut leases)),
             Err(error) => Err(error),
@@ -109,11 +114,23 @@ async fn supervise(
 }
 
 /// Reads the secrets. Their leases are added to `leases`, also after an error.
-fn read_all(session: &Session, names: &[String], leases: &mut Vec<Lease>) -> Outcome<Variables> {
-    let mut variables = Variables::default();
+fn read_all(
+    session: &Session,
+    ui: &mut Ui<'_>,
+    names: &[String],
+    mut variables: Variables,
+    leases: &mut Vec<Lease>,
+) -> Outcome<Variables> {
     for name in names {
-        variables.add(name, read(session, name, leases)?)?;
+        let fields = read(session, name, leases)?;
+        if name.contains("/static-creds/") && fields.contains_key("ttl") {
+            ui.warn(&format!(
+                "WARNING! The password of {name} works only until its next rotation. Restart the program then."
+            ));
+        }
+        variables.add(name, fields)?;
     }
+    variables.check_renames()?;
     Ok(variables)
 }
 

@@ -5,6 +5,8 @@ use std::{collections::BTreeMap, process::Command};
 use serde_json::{Map, Value};
 use zeroize::Zeroizing;
 
+use super::super::logical::secret_path;
+
 /// Linux's limit for `NAME=value` with its final NUL byte (`MAX_ARG_STRLEN`).
 const MAX_VARIABLE_BYTES: usize = 128 * 1024;
 
@@ -47,9 +49,21 @@ const RESERVED: [(&str, &str); 6] = [
     ("clients of the vault", "KEYSTEAD_* BAO_* VAULT_*"),
 ];
 
-/// Checked environment variables, by name.
-#[derive(Default)]
-pub struct Variables(BTreeMap<String, Variable>);
+/// Checked environment variables.
+pub struct Variables {
+    by_name: BTreeMap<String, Variable>,
+    /// The values of `-rename` that no field has used yet.
+    renames: Vec<Rename>,
+}
+
+/// A value of `-rename`: `[PATH:]FIELD=NAME`.
+struct Rename {
+    flag: String,
+    /// `None` stands for the first secret that has the field.
+    secret: Option<String>,
+    field: String,
+    name: String,
+}
 
 struct Variable {
     /// Path of the secret that has the field.
@@ -57,20 +71,46 @@ struct Variable {
     value: Zeroizing<String>,
 }
 
+impl Rename {
+    fn parse(flag: &str) -> Result<Self, String> {
+        let invalid = |why: &str| format!("Cannot use -rename={flag}: {why}.");
+        let (source, name) =
+            flag.rsplit_once('=').ok_or_else(|| invalid("the form is FIELD=NAME or PATH:FIELD=NAME"))?;
+        check_name(name).map_err(|why| invalid(&why))?;
+        let (secret, field) =
+            source.rsplit_once(':').map_or((None, source), |(path, field)| (Some(secret_path(path)), field));
+        Ok(Self { flag: flag.to_owned(), secret, field: field.to_owned(), name: name.to_owned() })
+    }
+}
+
 impl Variables {
+    /// Returns an empty set. Fails if a value of `-rename` is invalid.
+    pub fn new(renames: &[String]) -> Result<Self, String> {
+        let renames = renames.iter().map(|flag| Rename::parse(flag)).collect::<Result<_, _>>()?;
+        Ok(Self { by_name: BTreeMap::new(), renames })
+    }
+
     /// Adds the fields of the secret with the path `secret`.
     ///
     /// # Errors
     /// One line for each refused field. It never has the value.
     pub fn add(&mut self, secret: &str, fields: Map<String, Value>) -> Result<(), String> {
         let mut errors = Vec::new();
-        for (name, value) in fields {
-            match self.check_name(&name).and_then(|()| text_of(&name, value)) {
-                Ok(value) => drop(self.0.insert(name, Variable { secret: secret.to_owned(), value })),
-                Err(why) => errors.push(format!("Cannot use the field {name:?} of {secret}: {why}")),
+        for (field, value) in fields {
+            match self.take_name(secret, &field).and_then(|name| Ok((text_of(&name, value)?, name))) {
+                Ok((value, name)) => {
+                    drop(self.by_name.insert(name, Variable { secret: secret.to_owned(), value }))
+                }
+                Err(why) => errors.push(format!("Cannot use the field {field:?} of {secret}: {why}")),
             }
         }
         if errors.is_empty() { Ok(()) } else { Err(errors.join("\n")) }
+    }
+
+    /// Fails if a value of `-rename` has matched no field.
+    pub fn check_renames(&self) -> Result<(), String> {
+        let Some(Rename { flag, .. }) = self.renames.first() else { return Ok(()) };
+        Err(format!("Cannot use -rename={flag}: no secret has this field, or it is renamed twice."))
     }
 
     /// Sets the variables for `command`, and removes the credentials for the vault.
@@ -80,30 +120,41 @@ impl Variables {
                 command.env_remove(format!("{prefix}{name}"));
             }
         }
-        command.envs(self.0.iter().map(|(name, variable)| (name, variable.value.as_str())));
+        command.envs(self.by_name.iter().map(|(name, variable)| (name, variable.value.as_str())));
     }
 
-    fn check_name(&self, name: &str) -> Result<(), String> {
-        let is_valid = name.starts_with(|first: char| !first.is_ascii_digit())
-            && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
-        if !is_valid {
-            return Err(
-                "a variable name has only A-Z, a-z, 0-9 and _, and no digit first. Rename the field.".into(),
-            );
-        }
-        let lower = name.to_ascii_lowercase();
-        let matches = |pattern: &str| match pattern.strip_suffix('*') {
-            Some(start) => name.starts_with(start) || lower.starts_with(start),
-            None => name == pattern || lower == pattern,
+    /// Returns the name of the variable for a field, and uses up its `-rename`.
+    fn take_name(&mut self, secret: &str, field: &str) -> Result<String, String> {
+        let find = |secret: Option<&str>| {
+            self.renames.iter().position(|rename| rename.field == field && rename.secret.as_deref() == secret)
         };
-        if let Some((subject, _)) = RESERVED.iter().find(|(_, patterns)| patterns.split(' ').any(matches)) {
-            return Err(format!("such a variable controls {subject}. Rename the field."));
-        }
-        match self.0.get(name) {
-            Some(other) => Err(format!("{} has it, too. Rename one of the fields.", other.secret)),
-            None => Ok(()),
+        let position = find(Some(secret)).or_else(|| find(None));
+        let name = position.map_or_else(|| field.to_owned(), |at| self.renames.remove(at).name);
+        check_name(&name).map_err(|why| format!("{why}. Rename the field."))?;
+        match self.by_name.get(&name) {
+            Some(Variable { secret: other, .. }) => {
+                Err(format!("{other} sets {name}, too. Use -rename={secret}:{field}=OTHER_NAME."))
+            }
+            None => Ok(name),
         }
     }
+}
+
+fn check_name(name: &str) -> Result<(), String> {
+    let is_valid = name.starts_with(|first: char| !first.is_ascii_digit())
+        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
+    if !is_valid {
+        return Err("a variable name has only A-Z, a-z, 0-9 and _, and no digit first".into());
+    }
+    let lower = name.to_ascii_lowercase();
+    let matches = |pattern: &str| match pattern.strip_suffix('*') {
+        Some(start) => name.starts_with(start) || lower.starts_with(start),
+        None => name == pattern || lower == pattern,
+    };
+    if let Some((subject, _)) = RESERVED.iter().find(|(_, patterns)| patterns.split(' ').any(matches)) {
+        return Err(format!("such a variable controls {subject}"));
+    }
+    Ok(())
 }
 
 /// Returns the value of a variable: a string as it is, and other values as JSON.
