@@ -178,12 +178,13 @@ impl Members {
         let promoted = self.directory.change(|directory| {
             let member = directory.members.iter_mut().find(|member| member.node_id == node_id);
             let member = member.filter(|member| !member.voter).ok_or(MembershipError::NotNonVoter)?;
-directory.sites.check_not_switching()?;
-if directory.sites.roles.is_some() && !directory.sites.is_active(member.raft_id) {
-return Err(MembershipError::Invalid(format!(
-"{node_id} is not in the active site, and only that site votes; use `keystead operator raft site switch`"
-)));
-}
+            directory.sites.check_not_switching()?;
+            if directory.sites.roles.is_some() && !directory.sites.is_active(member.raft_id) {
+                return Err(MembershipError::Invalid(format!(
+                    "{node_id} is not in the active site, and only that site votes; use \
+                     `keystead operator raft site switch`"
+                )));
+            }
             member.voter = true;
             Ok(true)
         });

@@ -8,7 +8,7 @@
 //! roles in the directory, and a transfer of leadership. It can be cancelled only before the first.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -22,7 +22,7 @@ use crate::{
 };
 
 const INTERVAL: Duration = Duration::from_millis(50);
-/// Maximum number of log entries that a learner may lack to become a voter.
+/// Maximum number of log entries that a learner may lack to become a voter, apart from those in flight.
 const MAX_MISSING_ENTRIES: u64 = 64;
 /// Time for which a single voter waits for a second learner.
 /// It avoids a cluster of two voters, which survives no failure.
@@ -43,6 +43,19 @@ struct RaftMembership {
     ready: BTreeSet<u64>,
     /// Whether a switch of sites has waited too long for the standby site.
     is_switch_overdue: bool,
+}
+
+/// Recent values of the leader's last index. Under load, a distant learner never has the newest entries.
+#[derive(Default)]
+struct RecentIndexes(VecDeque<(Instant, u64)>);
+
+impl RecentIndexes {
+    /// Adds the present index, and returns the oldest one that is younger than `max_age`.
+    fn advance(&mut self, index: u64, now: Instant, max_age: Duration) -> u64 {
+        self.0.push_back((now, index));
+        self.0.retain(|(at, _)| now.duration_since(*at) < max_age);
+        self.0.front().map_or(index, |(_, oldest)| *oldest)
+    }
 }
 
 /// One change of Raft's membership.
@@ -148,6 +161,7 @@ impl MembershipReconciler {
     /// Checks the membership every 50 ms until replication stops.
     pub(crate) async fn run(self) {
         let mut ready_since: BTreeMap<u64, Instant> = BTreeMap::new();
+        let mut indexes = RecentIndexes::default();
         // When this leader first saw the present switch of sites, and its last index at that time.
         let mut switch: Option<(Instant, u64)> = None;
         loop {
@@ -160,7 +174,8 @@ impl MembershipReconciler {
                 ready_since.clear();
                 continue;
             }
-            let mut present = self.present();
+            let (last, in_flight) = (self.view.progress().last_index(), self.view.timeouts.answer());
+            let mut present = self.present(indexes.advance(last, Instant::now(), in_flight));
             if let Some((since, index)) = switch {
                 present.ready = self.ready_to_take_over(&directory, index);
                 present.is_switch_overdue = since.elapsed() >= self.view.timeouts.stall();
@@ -202,14 +217,14 @@ impl MembershipReconciler {
         tracing::info!(result, "a switch of sites has ended");
     }
 
-    fn present(&self) -> RaftMembership {
+    /// Returns Raft's membership. A learner is ready if its log is near `due_index`.
+    fn present(&self, due_index: u64) -> RaftMembership {
         let metrics = self.view.raft.metrics();
         let metrics = metrics.borrow_watched();
         let membership = metrics.membership_config.membership();
-        let last = metrics.last_log_index.unwrap_or(0);
         let has_caught_up = |id: &u64| {
             let matched = metrics.replication.as_ref().and_then(|all| all.get(id)).cloned().flatten();
-            matched.is_some_and(|at| at.index + MAX_MISSING_ENTRIES >= last)
+            matched.is_some_and(|at| at.index + MAX_MISSING_ENTRIES >= due_index)
         };
         let ready = membership
             .learner_ids()
@@ -337,6 +352,15 @@ mod tests {
         let all = BTreeSet::from([1, 2]);
         assert_eq!(next_step(&directory, &present(&[1], &[2], &[2]), always), Some(Step::SetVoters(all)));
         assert_eq!(next_step(&directory, &present(&[1, 2], &[], &[]), always), None);
+    }
+
+    #[test]
+    fn learner_may_lack_only_the_entries_in_flight() {
+        let (mut indexes, start) = (RecentIndexes::default(), Instant::now());
+        let due = [0, 600, 1_200, 9_000].map(|ms| {
+            indexes.advance(10_000 + ms, start + Duration::from_millis(ms), Duration::from_secs(1))
+        });
+        assert_eq!(due, [10_000, 10_000, 10_600, 19_000]);
     }
 
     #[test]
