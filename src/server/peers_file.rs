@@ -21,7 +21,7 @@ use tokio::task::spawn_blocking;
 
 use super::{
     CommandError,
-    rebuild::{ClusterState, PARTLY_KEPT, Rebuild, ask_peers},
+    rebuild::{ClusterState, Rebuild, ask_peers, is_partly_kept},
 };
 use crate::{
     config::{ListenAddress, RaftStorageConfig, RetryJoin, ServerConfig},
@@ -191,9 +191,22 @@ fn mark_done(path: &Path) -> Result<(), CommandError> {
 
 /// Empties this node, so that it can join the recovered one.
 fn keep_data(data_dir: &Path) -> Result<(), CommandError> {
-    let kept = Rebuild::from_directory(data_dir)?.keep_data()?;
-    tracing::warn!(old_data = %kept.display(), "another node was recovered; this node can join it when that one is unsealed");
+    if let Some(kept) = Rebuild::from_directory(data_dir)?.keep_data()? {
+        tracing::warn!(old_data = %kept.display(), "the data were moved away; this node can join when the leader is unsealed");
+    }
     Ok(())
+}
+
+/// Finishes an interrupted move of the data, which this module or `rebuild -keep` has begun.
+///
+/// # Errors
+/// If files cannot be moved.
+pub fn finish_keeping_data(data_dir: &Path) -> Result<(), CommandError> {
+    if !is_partly_kept(data_dir) {
+        return Ok(());
+    }
+    keep_data(data_dir)?;
+    find(data_dir).map_or(Ok(()), |path| mark_done(&path))
 }
 
 /// Returns the command that recovers the node with this configuration.
@@ -221,10 +234,6 @@ pub async fn recover(
     port: &TcpListener,
     api_addr: &str,
 ) -> Result<(), CommandError> {
-    if let Some(path) = find(&raft.path).filter(|_| raft.path.join(PARTLY_KEPT).exists()) {
-        keep_data(&raft.path)?;
-        return mark_done(&path);
-    }
     let (path, log_engine) = (raft.path.clone(), raft.log_engine);
     let dir = spawn_blocking(move || DataDir::open_with(path, log_engine)).await??;
     let Some(file) = PeersFile::load(&raft.path, &recover_command(config, &raft.path))? else {

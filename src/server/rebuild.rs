@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use keystead_client::documents::{HealthStatus, LeaderStatus};
-use keystead_raft::{Identity, IdentityError};
+use keystead_raft::{Identity, IdentityError, recovery};
 use keystead_storage::{DataDirReset, read_file, write_file_durably};
 use serde::de::DeserializeOwned;
 
@@ -26,7 +26,7 @@ use crate::{
 };
 
 /// The subdirectory that exists while [`Rebuild::keep_data`] is incomplete.
-pub(super) const PARTLY_KEPT: &str = "kept.tmp";
+const PARTLY_KEPT: &str = "kept.tmp";
 /// Timeout of one request.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -186,14 +186,25 @@ impl Rebuild {
         self.store_node_id()?;
         let kept = self.move_snapshots_away()?;
         self.reset.run()?;
+        for path in self.recovery_files().map(|name| self.data_dir.join(name)) {
+            std::fs::remove_file(&path)
+                .and_then(|()| File::open(&self.data_dir)?.sync_all())
+                .map_err(|e| CommandError(format!("cannot remove {}: {e}", path.display())))?;
+        }
         Ok(kept)
     }
 
     /// Moves the data of the node to a new subdirectory, and returns it. It is a data directory, too.
+    /// Returns `None` if the node is empty.
     ///
     /// # Errors
     /// If files cannot be moved. The operation can be repeated.
-    pub fn keep_data(self) -> Result<PathBuf, CommandError> {
+    pub fn keep_data(self) -> Result<Option<PathBuf>, CommandError> {
+        let names =
+            Vec::from_iter(self.contents().into_iter().map(|(name, _)| name).chain(self.recovery_files()));
+        if names.is_empty() && !is_partly_kept(&self.data_dir) {
+            return Ok(None);
+        }
         self.store_node_id()?;
         let partial = self.data_dir.join(PARTLY_KEPT);
         let kept = self.data_dir.join(format!("kept-{}", keystead_raft::wall_ms()));
@@ -201,7 +212,7 @@ impl Rebuild {
         let move_all = || {
             DirBuilder::new().recursive(true).mode(0o700).create(&partial)?;
             // The identity is first, so the node never starts with a part of its data.
-            for (name, _) in self.contents() {
+            for name in &names {
                 std::fs::rename(self.data_dir.join(name), partial.join(name))?;
                 sync(&partial).and_then(|()| sync(&self.data_dir))?;
             }
@@ -209,7 +220,12 @@ impl Rebuild {
         };
         move_all()
             .map_err(|e| CommandError(format!("cannot move the data to {}: {e}", partial.display())))?;
-        Ok(kept)
+        Ok(Some(kept))
+    }
+
+    /// Returns the files that a recovery has left. With its plan, the empty node would not start.
+    fn recovery_files(&self) -> impl Iterator<Item = &'static str> {
+        recovery::FILES.into_iter().filter(|name| self.data_dir.join(name).exists())
     }
 
     fn store_node_id(&self) -> Result<(), CommandError> {
@@ -240,6 +256,14 @@ impl Rebuild {
         let text = String::from_utf8(bytes).ok()?;
         Some(text.trim().to_owned()).filter(|text| !text.is_empty())
     }
+}
+
+/// Whether [`Rebuild::keep_data`] was interrupted after its first step.
+/// It must be finished before the rest of the data is deleted, or new data is written.
+pub fn is_partly_kept(data_dir: &Path) -> bool {
+    let has_moved =
+        std::fs::read_dir(data_dir.join(PARTLY_KEPT)).is_ok_and(|mut moved| moved.next().is_some());
+    has_moved && !data_dir.join("identity").exists()
 }
 
 /// Asks the `retry_join` nodes for the state of their clusters, compared with cluster `cluster_id`.

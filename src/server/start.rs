@@ -127,6 +127,7 @@ impl Server {
             CommandError(format!("error initializing storage of type {kind}: {e}"))
         };
         let (mut raft, temporary) = storage(&config.storage).map_err(|e| broken(&e.0))?;
+        peers_file::finish_keeping_data(&raft.path).map_err(|e| broken(&e.0))?;
         if peers_file::exists(&raft) {
             // The recovery may wait for other nodes. Clients would hang at a port that accepts nothing.
             listeners.clear();

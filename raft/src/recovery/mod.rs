@@ -39,6 +39,8 @@ use crate::{
 
 const FILE: &str = "recovery";
 const NOTE_FILE: &str = "recovered";
+/// The files of a recovery in a data directory. They are valid only with its log and state.
+pub const FILES: [&str; 2] = [FILE, NOTE_FILE];
 const FORMAT: u8 = 1;
 const MAX_BYTES: u64 = 1 << 20;
 /// Number of bytes of the log that are applied at once.
@@ -326,8 +328,9 @@ pub fn recover(
     let mut note = earlier.unwrap_or(RecoveryNote { last, last_ms, revoke_tokens });
     note.revoke_tokens |= revoke_tokens;
     write_file_durably(&dir.path().join(NOTE_FILE), &encode_file(&note, FORMAT), 0o600)?;
-    if let Some(recovered) = finish(dir)? {
-        return Ok((recovered, note));
+    if finish(dir)?.is_some() {
+        // The interrupted recovery may have had the other mode.
+        return recover(dir, mode, revoke_tokens);
     }
     if is_repeated && mode == RecoveryMode::Successor && identity.epoch > 1 {
         return Ok((Recovered { cluster_id: identity.cluster_id, epoch: identity.epoch }, note));
@@ -540,6 +543,19 @@ mod tests {
             let recovered = finish(&dir).unwrap().expect("it was pending");
             assert_eq!(recovered.cluster_id, [8; 16], "step {step}");
             check(&dir, recovered);
+        }
+    }
+
+    #[test]
+    fn interrupted_recovery_ends_in_the_requested_mode() {
+        for (mode, epoch) in [(RecoveryMode::Successor, 5), (RecoveryMode::Copy, 1)] {
+            let base = tempfile::tempdir().unwrap();
+            let dir = DataDir::open(base.path()).unwrap();
+            survivor(&dir);
+            let plan = Plan { from_cluster: [7; 16], cluster_id: [8; 16], epoch: 5, last: (2, 5), term: 4 };
+            write_file_durably(&Plan::path(dir.path()), &encode_file(&plan, FORMAT), 0o600).unwrap();
+            let (recovered, note) = recover(&dir, mode, false).unwrap();
+            assert_eq!((recovered.epoch, note.last), (epoch, (2, 5)));
         }
     }
 

@@ -1,6 +1,6 @@
 //! A recovery that may lose writes: which survivor continues, and which credentials end.
 
-use std::{fs, time::Duration};
+use std::{fs, path::PathBuf, time::Duration};
 
 use keystead_chaos::{Client, Cluster, Faults, FileOp, Node, Response, Rule, wait};
 use serde_json::{Value, json};
@@ -183,6 +183,46 @@ async fn all_tokens_are_revoked_despite_a_crash() {
     assert_eq!(status(&root.with_token(login["auth"]["client_token"].as_str().unwrap()), LOOKUP).await, 200);
 }
 
+fn kept_directories(node: &Node) -> Vec<PathBuf> {
+    let entries = fs::read_dir(node.data_dir()).unwrap().flatten();
+    entries
+        .filter(|entry| entry.file_name().to_string_lossy().starts_with("kept"))
+        .map(|entry| entry.path())
+        .collect()
+}
+
+#[tokio::test]
+async fn rebuild_copes_with_interrupted_commands() {
+    let cluster = Box::pin(one_node().ready()).await.unwrap();
+    let (node, data) = (cluster.at(0), cluster.at(0).data_dir());
+    let flag = format!("-data-dir={}", data.display());
+    let rebuild = async |keep| {
+        let output = cluster
+            .cli(0)
+            .run(&["operator", "raft", "rebuild", &flag, "-yes", "-force", keep])
+            .await
+            .unwrap();
+        assert_eq!(output.code, 0, "{output:?}");
+    };
+    // An interrupted `rebuild -keep` is finished by a start, and by any other rebuild.
+    for (moved, flags) in [("identity", &[][..]), ("log", &["-keep=false", "-keep"])] {
+        node.kill();
+        fs::write(data.join("recovery"), "the plan of an interrupted recovery").unwrap();
+        fs::create_dir(data.join("kept.tmp")).unwrap();
+        fs::rename(data.join(moved), data.join("kept.tmp").join(moved)).unwrap();
+        for keep in flags {
+            rebuild(*keep).await;
+        }
+        node.start().await.unwrap();
+    }
+    let kept = kept_directories(node);
+    assert!(kept.len() == 2 && kept.iter().all(|kept| kept.join("state").exists()), "{kept:?}");
+    node.kill();
+    fs::write(data.join("recovery"), "another plan").unwrap();
+    rebuild("-keep=false").await;
+    node.start().await.unwrap();
+}
+
 /// Starts a node with a `peers.json` that names these nodes.
 fn spawn_with_peers(node: &Node, named: &[&Node]) {
     let entry =
@@ -218,6 +258,8 @@ async fn nodes_of_a_peers_file_continue_with_the_newest_log() {
     spawn_with_peers(newer, &[older, newer]);
     wait_for_log(newer, "its file names other nodes: n1, n2, n3").await;
     older.kill();
+    // A move that was interrupted before its first step does not count as a decision.
+    fs::create_dir(older.data_dir().join("kept.tmp")).unwrap();
     // The node learns the address to join from the recovered one.
     older.configure(|config| config.retry_join.retain(|(address, _)| *address != newer.api()));
     spawn_with_peers(older, &[newer, older]);
@@ -230,9 +272,7 @@ async fn nodes_of_a_peers_file_continue_with_the_newest_log() {
     assert_eq!(older.get("late").await.unwrap(), Some(json!({ "n": 1 })));
     assert_eq!(older.call("GET", REPORT, None).await.unwrap().data()["node_id"], "n2");
 
-    let mut entries = fs::read_dir(older.data_dir()).unwrap().flatten();
-    let kept = entries.find(|entry| entry.file_name().to_string_lossy().starts_with("kept-")).unwrap();
-    let kept = format!("-data-dir={}", kept.path().display());
+    let kept = format!("-data-dir={}", kept_directories(older)[0].display());
     let copy =
         cluster.cli(0).run(&["operator", "raft", "recover", &kept, "-new-cluster", "-yes"]).await.unwrap();
     assert_eq!(copy.code, 0, "{copy:?}");

@@ -4,7 +4,7 @@ use crate::{
     cli::{Error, Invocation, Outcome, commands::server::StorageFlags, flags, output},
     server::{
         CommandError,
-        rebuild::{ClusterState, Rebuild, RetryJoinPeer},
+        rebuild::{ClusterState, Rebuild, RetryJoinPeer, is_partly_kept},
     },
 };
 
@@ -35,12 +35,13 @@ pub fn run(invocation: &mut Invocation<'_, '_>, flags: &RebuildFlags) -> Outcome
             .ui
             .warn("WARNING! No leader of the cluster answers. Data that only this node has are lost.");
     }
-    if !flags.yes && !confirm(invocation, flags.keep)? {
+    let keep = flags.keep || is_partly_kept(rebuild.data_dir());
+    if !flags.yes && !confirm(invocation, keep)? {
         return Err(Error::new("Nothing was changed."));
     }
     let next = next_steps(&rebuild);
-    let (what, kept) = match flags.keep {
-        true => ("data", rebuild.keep_data().map(Some)),
+    let (what, kept) = match keep {
+        true => ("data", rebuild.keep_data()),
         false => ("snapshots", rebuild.remove_data()),
     };
     let kept = kept.map_err(|CommandError(why)| {
