@@ -524,13 +524,15 @@ impl<'a> Exercise<'a> {
     /// Kills the active site, promotes the standby site, and lets the lost nodes join it.
     async fn lose_active_site(&self) -> Result<()> {
         let cluster = &self.site.cluster;
+        // The writes so far must be older than the loss window, so that they are checked.
+        tokio::time::sleep(sites::CLOCK_TOLERANCE * 2).await;
         cluster.kill_together(&EAST)?;
         let lost_at = SystemTime::now();
         self.report("promoting the standby site");
         let window = sites::promote(cluster).await?;
         let behind = lost_at.duration_since(window.start).unwrap_or_default();
         self.measured.borrow_mut().loss_window_ms = Some(millis(behind));
-        self.loss_window.set(Some(window));
+        self.loss_window.set(Some(window.start - sites::CLOCK_TOLERANCE..window.end));
         self.report("the lost site joins as standby");
         for at in EAST {
             sites::rejoin(cluster, at).await?;

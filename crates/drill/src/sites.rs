@@ -14,6 +14,9 @@ use crate::{Builder, Cluster, Error, Node, Result, client::parse, wait};
 pub const EAST: [usize; 3] = [0, 1, 2];
 /// Indexes of the nodes of the site `west`.
 pub const WEST: [usize; 3] = [3, 4, 5];
+/// How far a reported time may be ahead of this machine's clock. The leader estimates the clocks of the
+/// other voters from round trips, which are uneven on a busy machine.
+pub const CLOCK_TOLERANCE: Duration = Duration::from_millis(250);
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The fields of `operator raft recover -inspect` that say how new a log is, by their weight.

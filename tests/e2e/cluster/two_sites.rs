@@ -56,7 +56,7 @@ async fn the_guide_leads_through_the_loss_of_a_site() {
     let outage = longest_pause(&load.stop().await);
     let reported = printed.split_once("was written at ").unwrap().1.split_once(". ").unwrap().0;
     let reported = SystemTime::from(chrono::DateTime::parse_from_rfc3339(reported).unwrap());
-    let (earlier, later) = history.split(&(SystemTime::UNIX_EPOCH..reported));
+    let (earlier, later) = history.split(&(SystemTime::UNIX_EPOCH..reported - sites::CLOCK_TOLERANCE));
     let (kept, behind) =
         (earlier.count(WriteOutcome::Acknowledged), cut.duration_since(reported).unwrap_or_default());
     println!("loss: no writes for {outage:.1?}, three voters after {took:.1?}, {behind:.0?} behind");
