@@ -17,7 +17,8 @@ pub struct Envelope {
     renewable: bool,
     /// The field `data`. `None` if it is not an object.
     pub data: Option<Map<String, Value>>,
-    warnings: Option<Vec<String>>,
+    /// Warnings of the server.
+    pub warnings: Option<Vec<String>>,
     auth: Option<Map<String, Value>>,
     wrap_info: Option<Map<String, Value>>,
     mount_type: String,

@@ -8,7 +8,10 @@ use keystead_client::documents::{BreakGlassProgress, BreakGlassResult, BreakGlas
 use keystead_raft::Consensus as _;
 use serde_json::{Map, Value};
 
-use super::share_quorum::{KeyHolders, ShareQuorum};
+use super::{
+    share_quorum::{KeyHolders, ShareQuorum},
+    with_warning,
+};
 use crate::{
     core::node::{BreakGlassChange, BreakGlassRequest},
     logical::ApiError,
@@ -173,7 +176,8 @@ impl VaultNode {
                 let change = operation.change.name();
                 metrics::counter!("keystead_break_glass_changes_total", "change" => change).increment(1);
                 tracing::info!(change, shares = made.len(), "the break-glass shares were changed");
-                return Ok(completed(operation, &made));
+                let warning = self.confirm_shares_in_standby_site().await;
+                return Ok(with_warning(completed(operation, &made), warning));
             }
         }
         Err(ApiError::Busy("the seal configuration kept changing; try again".to_owned()))

@@ -8,7 +8,11 @@ mod rekey;
 mod share_quorum;
 mod verify_share;
 
+use keystead_raft::Consensus as _;
+use serde_json::{Map, Value, json};
 use tokio::sync::Mutex;
+
+use crate::node::VaultNode;
 
 /// The operations that wait for the approval of key holders, on the leader.
 #[derive(Default)]
@@ -29,4 +33,23 @@ impl PendingOperations {
             root_token.take();
         }
     }
+}
+
+impl VaultNode {
+    /// Waits briefly until the standby site has a change of the shares. Returns a warning if it does not.
+    async fn confirm_shares_in_standby_site(&self) -> Option<String> {
+        let site = self.replica()?.wait_for_standby_site().await.err()?;
+        tracing::warn!(site, "the standby site has not confirmed a change of the key shares");
+        Some(format!(
+            "The standby site {site} has not confirmed this change. If the active site is lost now, only the \
+             previous keys work. Keep them until `keystead operator raft site list` shows no lag."
+        ))
+    }
+}
+
+fn with_warning(mut answer: Map<String, Value>, warning: Option<String>) -> Map<String, Value> {
+    if let Some(warning) = warning {
+        answer.insert("warnings".to_owned(), json!([warning]));
+    }
+    answer
 }

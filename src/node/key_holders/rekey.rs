@@ -11,9 +11,12 @@ use std::time::Duration;
 use keystead_client::documents::{RekeyResult, RekeyStatus, VerificationResult, VerificationStatus, to_map};
 use keystead_raft::{Consensus as _, ProposeOutcome};
 use keystead_storage::{Txn, Version, Write};
-use serde_json::{Map, Value, json};
+use serde_json::{Map, Value};
 
-use super::share_quorum::{KeyHolders, ShareQuorum};
+use super::{
+    share_quorum::{KeyHolders, ShareQuorum},
+    with_warning,
+};
 use crate::{
     core::{
         node::{RekeyRequest, RekeyTarget},
@@ -340,14 +343,14 @@ impl VaultNode {
     }
 
     /// Replaces the seal configuration of the given version, together with `writes`.
-    /// Returns a warning if the outcome is unknown.
+    /// Returns a warning if the outcome is unknown, or if the standby site lacks the change.
     async fn apply_rekey(
         &self,
         target: RekeyTarget,
         change: Change,
         (version, writes): (Version, Vec<Write>),
         term: u64,
-    ) -> Result<Option<&'static str>, ApiError> {
+    ) -> Result<Option<String>, ApiError> {
         let wanted = change.config().encode();
         let proposed = match change {
             Change::Root(new) => self.replace_root_with(new, version, writes).await,
@@ -372,7 +375,10 @@ impl VaultNode {
         }
         metrics::counter!("keystead_rekeys_total", "target" => target.name()).increment(1);
         tracing::info!(target = target.name(), known = took_effect.is_some(), "the key shares were replaced");
-        Ok(took_effect.is_none().then_some(UNKNOWN))
+        Ok(match took_effect {
+            Some(_) => self.confirm_shares_in_standby_site().await,
+            None => Some(UNKNOWN.to_owned()),
+        })
     }
 
     /// Finds out whether a seal configuration that was proposed in `term` took effect.
@@ -511,11 +517,4 @@ fn completed(rekey: &Rekey, out: &EncodedShares, verification_nonce: Option<&str
         verification_required: rekey.verify,
         verification_nonce,
     })
-}
-
-fn with_warning(mut answer: Map<String, Value>, warning: Option<&str>) -> Map<String, Value> {
-    if let Some(warning) = warning {
-        answer.insert("warnings".to_owned(), json!([warning]));
-    }
-    answer
 }

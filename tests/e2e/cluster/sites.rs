@@ -129,6 +129,16 @@ async fn three_sites_survive_the_loss_of_each() {
     wait_for_metric(&cluster, "keystead_site_survives_loss{site=\"s1\"", |value| value == 0.0).await;
     wait_for_answer(node, CONFIGURATION, json!({ "active": "s1", "standby": "s0" }), 204, "").await;
     cluster.leader_among(&[1, 2], TIMEOUT).await.unwrap();
+    let mistyped = ["operator", "raft", "site", "configure", "-active=s1", "-standby=so"];
+    let warned = wait::until("both warnings", TIMEOUT, || async {
+        let text = cluster.cli(0).run(&mistyped).await.unwrap().stderr;
+        if text.contains("has only n2 and n3") && text.contains("no member has site") {
+            Ok(())
+        } else {
+            Err(text)
+        }
+    });
+    warned.await.unwrap();
     node.call("DELETE", CONFIGURATION, None).await.unwrap().ok().unwrap();
     wait_for_sites(node, |data| data["standby"] == "" && column(data, "voters") == json!([0, 2])).await;
 }
@@ -169,11 +179,20 @@ async fn standby_site_takes_over_only_when_all_of_it_is_ready() {
             if output.code == 0 { Ok(()) } else { Err(output.stderr) }
         });
         switched.await.unwrap();
-        for server in cluster.servers().await.unwrap() {
-            assert_eq!(server["voter"], server["site"] == site.0, "{server}");
-        }
+        // The leader answers this. Another node may show the former votes for a moment.
+        let data = node.call("GET", SITES, None).await.unwrap().data();
+        assert_eq!(column(&data, "voters"), if site == A { json!([3, 0]) } else { json!([0, 3]) });
         cluster.leader_among(&site.1, TIMEOUT).await.unwrap();
     }
+
+    cluster.kill_together(&B.1).unwrap();
+    let begun =
+        put(node, "sys/rekey/init", json!({ "secret_shares": 1, "secret_threshold": 1 })).await.json();
+    let mut answer = String::new();
+    for share in cluster.shares() {
+        answer = put(node, "sys/rekey/update", json!({ "key": share, "nonce": begun["nonce"] })).await.text();
+    }
+    assert!(answer.contains("only the previous keys work"), "{answer}");
 }
 
 /// Switches to the site `to`, and kills the leader `delay_ms` after it has logged `event`.

@@ -163,6 +163,9 @@ fn update(
     let response = enter_key(invocation, &prompt, "Error posting the recovery key", |body| {
         session.send("PUT", &format!("sys/break-glass/{change}/update"), Some(body))
     })?;
+    if let Some(warnings) = response.as_ref().and_then(|response| response.warnings.as_ref()) {
+        invocation.ui.server_warnings(warnings);
+    }
     let response = response::data_of(response);
     if !response::read::<BreakGlassProgress>(&response)?.complete {
         return response::print(invocation, &response, progress_rows);

@@ -77,5 +77,7 @@ fn change(call: NodeCall<'_>) -> BreakGlassChange {
 }
 
 async fn run(call: NodeCall<'_>, step: BreakGlassRequest) -> HandlerResult {
-    call.core.node.change_break_glass(step).await.map(ResponseBody::data_and_top_level)
+    let mut data = call.core.node.change_break_glass(step).await?;
+    let warnings = data.remove("warnings").and_then(|list| serde_json::from_value(list).ok());
+    Ok(ResponseBody::data_and_top_level(data).with_warnings(warnings.unwrap_or_default()))
 }

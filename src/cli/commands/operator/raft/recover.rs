@@ -253,7 +253,7 @@ fn next_steps(node_id: &str, cluster_id: &str, epoch: u64, external_ca: bool, mo
     };
     let first = format!(
         "\nNode {node_id} is the only voter of cluster {cluster_id}, epoch {epoch}. Next steps:\n\
-         1. Start it and enter the unseal keys (operator unseal). They have not changed.\n{ca}   \
+         1. Start it and enter the unseal keys (operator unseal). If a rekey was lost, the previous keys apply.\n{ca}   \
          Scheduled deletions wait for their whole period again (read sys/pending-deletions).\n   \
          Read sys/storage/raft/recovery. It names the mounts that may have lost leases, rotated passwords,\n   \
          revocations of certificates or key versions.\n"

@@ -7,7 +7,8 @@ use serde_json::{Value, json};
 
 use super::expect_arg_count;
 use crate::cli::{
-    Context, Error, Format, Invocation, Outcome, RequestError, Session, confirm::YES, flags, output, response,
+    Context, Error, Format, Invocation, Outcome, RequestError, RequestMode, Session, confirm::YES, flags,
+    output, response,
 };
 
 const SITES_PATH: &str = "sys/storage/raft/sites";
@@ -30,8 +31,23 @@ pub fn list(invocation: &mut Invocation<'_, '_>) -> Outcome {
 
 /// Returns the output of `site list`; `None` if the token may not read it.
 pub(super) fn summary(session: &Session) -> Option<String> {
-    let data = response::data_of(session.read(SITES_PATH, &[]).ok()?);
-    response::read(&data).ok().map(|sites| describe(&sites))
+    read(session).map(|sites| describe(&sites))
+}
+
+fn read(session: &Session) -> Option<ClusterSites> {
+    response::read(&response::data_of(session.read(SITES_PATH, &[]).ok()?)).ok()
+}
+
+/// Warns if the site `active` is too small to survive the failure of a node.
+fn warn_if_small(invocation: &mut Invocation<'_, '_>, cluster: &ClusterSites, active: &str) {
+    if let Some(site) =
+        cluster.sites.iter().find(|site| site.name == active && matches!(site.nodes.len(), 1 | 2))
+    {
+        invocation.ui.warn(&format!(
+            "WARNING! Site {active} has only {}. With fewer than three voters, the failure of one stops the cluster.",
+            site.nodes.join(" and ")
+        ));
+    }
 }
 
 fn describe(cluster: &ClusterSites) -> String {
@@ -74,6 +90,11 @@ pub fn configure(invocation: &mut Invocation<'_, '_>, flags: &ConfigureFlags) ->
             invocation.ui.output(&format!(
                 "Success! Site {active} is active, and site {standby} is the standby site."
             ));
+            let cluster = read(&session).unwrap_or_default();
+            warn_if_small(invocation, &cluster, active);
+            if let Some(warning) = cluster.warning() {
+                invocation.ui.warn(&warning);
+            }
         }
         (None, None, true) => {
             session.call("DELETE", CONFIGURATION_PATH, &[], None).context(FAILED)?;
@@ -96,6 +117,9 @@ pub fn switch(invocation: &mut Invocation<'_, '_>, flags: &SwitchFlags) -> Outco
     expect_arg_count(invocation, &[1], "1")?;
     let site = invocation.args[0].trim().to_owned();
     let session = invocation.session()?;
+    if invocation.request_mode == RequestMode::Send {
+        warn_if_small(invocation, &read(&session).unwrap_or_default(), &site);
+    }
     invocation.confirm(flags.yes, &format!("This moves all votes and the leadership to site {site}."))?;
     change(&session, "sys/storage/raft/sites/switch", &json!({"site": site}))
         .context("Error switching sites")?;
