@@ -46,11 +46,15 @@ impl Finder {
     }
 }
 
-/// Returns a `retry_join` block for each configured or discovered node, and why searches failed.
+/// Returns a `retry_join` block for each configured or discovered node, and why searches found none.
 pub async fn join_blocks(raft: &RaftStorageConfig) -> (Vec<RetryJoin>, Vec<String>) {
     let (mut blocks, mut errors) = (raft.retry_join.clone(), Vec::new());
     for config in &raft.auto_join {
         let found = Finder::new(config.clone()).find().await;
+        if found.as_ref().is_ok_and(Vec::is_empty) {
+            errors
+                .push("it finds no nodes; check the tags or labels, and the region or namespace".to_owned());
+        }
         for address in found.map_err(|why| errors.push(why)).unwrap_or_default() {
             if blocks.iter().all(|block| block.leader_api_addr != address) {
                 blocks.push(config.block_for(&address));

@@ -1,10 +1,12 @@
 """auto_join, with moto in place of EC2, and with the API server of Kubernetes."""
 
 import json
+import logging
 import os
 import socket
 import subprocess
 import sys
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -88,6 +90,66 @@ def aws():
     ]:
         wait(expected, lambda: contains(late.cli("operator", "raft", "join", "-auto-join-scheme=http", text), expected))
     late.serves()
+
+
+def start_ec2(listed):
+    """Serves the metadata of an instance with an IAM role, and lists one address on each page."""
+    from flask import Flask, request
+    from werkzeug.serving import make_server
+
+    app = Flask(__name__)
+
+    @app.route("/latest/<path:path>", methods=["GET", "PUT"])
+    def metadata(path):
+        keys = {"AccessKeyId": "id", "SecretAccessKey": "hunter2", "Token": "hunter2", "Expiration": "2100-01-01T00:00:00Z"}
+        answers = {"token": "hunter2", "region": "eu-west-1", "security-credentials": "role", "role": keys}
+        return answers[Path(path).name]
+
+    @app.post("/")
+    def describe_instances():
+        assert "/eu-west-1/ec2/" in request.headers["Authorization"] and request.headers["X-Amz-Security-Token"]
+        first, *rest = request.form.get("NextToken", "").split() or listed[:] or [""]
+        item = f"<item><instancesSet><item><privateIpAddress>{first}</privateIpAddress></item></instancesSet></item>"
+        return f"<R><reservationSet>{item}</reservationSet><nextToken>{' '.join(rest)}</nextToken></R>"
+
+    logging.getLogger("werkzeug").setLevel(logging.ERROR)
+    threading.Thread(target=make_server("169.254.169.254", 80, app, threaded=True).serve_forever, daemon=True).start()
+
+
+def second_vault():
+    start_ec2(listed := [])
+    query = "provider=aws endpoint=http://169.254.169.254 tag_key=a tag_value=b"
+    join = block("retry_join", auto_join=query, auto_join_scheme="http")
+    misplaced = block("retry_join", leader_api_addr="provider=aws secret_access_key=hunter2")
+    for text, expected in (join, "it finds no nodes"), (misplaced, 'belongs in "auto_join"'):
+        node = Node().configure("", text)
+        wait(expected, lambda: contains(node.cli("operator", "diagnose", node.config), expected))
+
+    # The tags appear just before the requests, so the lists that the nodes have are out of date.
+    nodes = [Node().start("", join) for _ in range(3)]
+    together = threading.Barrier(len(nodes))
+
+    def init(node):
+        together.wait()
+        listed.append(node.ip)
+        return node.call("PUT", "sys/init", **SHAMIR).ok and node
+
+    with ThreadPoolExecutor(len(nodes)) as pool:
+        (member,) = wait("an initialization", lambda: list(filter(None, pool.map(init, nodes))))
+    for node in set(nodes) - {member}:
+        node.stop()
+
+    # The only member restarts, and then loses its address.
+    empty = Node()
+    listed[:] = member.ip, empty.ip
+    empty.start("", join).logs(f"{member.url}: Vault is sealed")
+    member.stop()
+    refuses_init(empty, f"has found one on {member.url}")
+    empty.logs("connection refused")
+    listed.remove(member.ip)
+    refuses_init(empty, f"has found one on {member.url}", "restart this node")
+    empty.start("", join)
+    wait("a new vault", lambda: empty.init(**SHAMIR))
 
 
 def kubectl(line, *more):

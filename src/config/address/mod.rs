@@ -156,6 +156,10 @@ impl IpRange {
 /// # Errors
 /// A phrase that follows the name of the key, such as `has no port`.
 pub fn api_url(text: &str) -> Result<String, String> {
+    // Other messages quote the text, and this one can have an access key.
+    if text.contains("provider=") {
+        return Err("must be a URL; a text with provider= belongs in \"auto_join\"".to_owned());
+    }
     let text = &template::expand(text)?;
     let (scheme, rest) = text.split_once("://").ok_or_else(|| no_scheme(text))?;
     if !matches!(scheme, "http" | "https") {

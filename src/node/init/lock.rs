@@ -18,6 +18,7 @@
 //! - The node must find itself. Of two such nodes, the one that searches later finds the other.
 //! - Each listed node must respond, unless it refuses the connection. Then no server runs there
 //!   that could create a vault.
+//! - A node that was seen with a vault must respond in any case, even if it is no longer listed.
 
 use std::time::Duration;
 
@@ -189,9 +190,14 @@ impl VaultNode {
             let address = &target.address;
             match answer {
                 Ok(Some(_)) => {}
+                _ if target.was_member() && self.is_discovered(address) => {
+                    return Err(InitRefused::by_auto_join(&format!(
+                        "has found one on {address}, which no longer answers. Start that node. Only if that vault is lost, restart this node to forget it"
+                    )));
+                }
                 Err(why) if self.is_discovered(address) => {
                     return Err(InitRefused::by_auto_join(&format!(
-                        "finds {address}, which does not answer: {why}. Make it reachable, or remove its tag or label"
+                        "finds {address}, which does not answer: {why}. Check auto_join_scheme and the firewall, or remove its tag or label"
                     )));
                 }
                 Ok(None) | Err(_) => tracing::warn!(

@@ -76,9 +76,10 @@ impl Discovery {
 
     fn replace_targets(&self, mut addresses: Vec<String>, is_member: bool) -> Result<(), String> {
         let old = self.targets.lock().clone();
-        if !is_member {
-            // An incomplete list must not make an empty node forget a vault that still answers.
-            addresses.extend(old.iter().filter(|old| old.has_cluster()).map(|old| old.address.clone()));
+        let members = || old.iter().filter(|old| old.was_member()).map(|old| old.address.clone());
+        if !is_member && !members().any(|member| addresses.contains(&member)) {
+            // An empty node must not forget a vault whose pods or instances are being replaced.
+            addresses.extend(members());
         }
         addresses.sort();
         addresses.dedup();

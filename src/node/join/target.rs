@@ -1,6 +1,12 @@
 //! Collects the responses of the nodes through which this node can join a cluster.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
 use bytes::Bytes;
 use keystead_client::documents::{self, NodeAddress};
@@ -37,6 +43,8 @@ pub struct JoinTarget {
     read_tls: Option<ReadTls>,
     /// Result of the latest request for a challenge. `None` before the first request.
     last: Mutex<Option<Result<(), Obstacle>>>,
+    /// Whether the node was a member of a cluster at its latest answer.
+    was_member: AtomicBool,
 }
 
 /// Why this node cannot join a cluster through a certain address.
@@ -109,7 +117,13 @@ impl JoinTarget {
     /// If the address or a certificate is invalid, as a text.
     pub fn with_tls(address: &str, tls: &ClientTls) -> Result<Self, String> {
         let client = RwLock::new(client(address, tls)?);
-        Ok(Self { address: address.to_owned(), client, read_tls: None, last: Mutex::default() })
+        Ok(Self {
+            address: address.to_owned(),
+            client,
+            read_tls: None,
+            last: Mutex::default(),
+            was_member: AtomicBool::new(false),
+        })
     }
 
     /// Creates a client for `address` that calls `read_tls` again after a failed request.
@@ -170,13 +184,18 @@ impl JoinTarget {
         matches!(&*self.last.lock(), Some(Err(why)) if why.means_no_cluster())
     }
 
-    /// Whether the latest request found a member of a cluster.
-    pub(super) fn has_cluster(&self) -> bool {
-        matches!(*self.last.lock(), Some(Ok(()) | Err(Obstacle::Closed(_) | Obstacle::Refused(_))))
+    /// Whether the node was a member of a cluster at its latest answer. It may be down now.
+    pub(in crate::node) fn was_member(&self) -> bool {
+        self.was_member.load(Ordering::Relaxed)
     }
 
     /// Records whether this address sent a join challenge at the latest request, or why not.
     pub(in crate::node) fn record(&self, result: Result<(), Obstacle>) {
+        match &result {
+            Ok(()) => self.was_member.store(true, Ordering::Relaxed),
+            Err(why) if why.means_no_cluster() => self.was_member.store(false, Ordering::Relaxed),
+            Err(_) => {}
+        }
         *self.last.lock() = Some(result);
     }
 
@@ -205,6 +224,10 @@ impl VaultNode {
             // The address does not show this, because a node can have several.
             Some(Ok(node)) if node.process_id == self.process_id => Obstacle::Itself,
             Some(Ok(node)) if node.raft_id.is_none() => Obstacle::Empty,
+            Some(Ok(_)) => {
+                target.was_member.store(true, Ordering::Relaxed);
+                Obstacle::Closed(why)
+            }
             _ => Obstacle::Closed(why),
         }
     }

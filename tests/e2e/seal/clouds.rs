@@ -72,6 +72,11 @@ fn instances_of_ec2_create_exactly_one_vault() {
 }
 
 #[test]
+fn changing_lists_of_instances_allow_no_second_vault() {
+    run("auto_join.py", &["second_vault"]);
+}
+
+#[test]
 #[ignore = "tests/run --all: needs the API server of Kubernetes"]
 fn pods_find_each_other_although_they_are_not_ready() {
     run("auto_join.py", &["kubernetes"]);
