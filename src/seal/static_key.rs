@@ -33,6 +33,11 @@ impl StaticSeal {
     }
 
     fn decrypt_now(&self, sealed: &SealedKek, aad: &[u8]) -> Result<Kek, SealError> {
+        // If the file of a running node was replaced, the new key has encrypted under the old id.
+        let current = self.config.current.read().ok();
+        if let Some(kek) = current.and_then(|key| decrypt_blob(&key, &sealed.blob, aad)) {
+            return Ok(kek);
+        }
         let id = &sealed.key_id;
         let mut keys = std::iter::once(&self.config.current).chain(&self.config.previous);
         let key = keys.find(|key| key.id == *id).ok_or_else(|| {

@@ -126,6 +126,10 @@ def credentials():
         (google_seal(credentials="service_account", credentials_type="external_account"), "another type"),
         (google_seal(credentials_json='"hunter2"'), "use the JSON file that Google created"),
         (static_seal("file:///nosuch", "a"), "cannot read /nosuch"),
+        (static_seal("/run/secrets/openbao/unseal1.key", "a"), "not a path or a placeholder"),
+        (static_seal("${BAO_STATIC_UNSEAL_KEY_CURRENT}", "a"), "not a path or a placeholder"),
+        (static_seal("/Ab1" * 8, "a"), "success ] Seal static"),
+        (azure_seal(**APPLICATION, cert_path="-----BEGIN PRIVATE KEY-----hunter2"), "PEM text belongs in"),
     ]:
         contains(diagnose(seal), remedy)
     contains(diagnose(google_seal(), SSL_CERT_FILE="client.pem"), "unknown authority")
@@ -202,7 +206,13 @@ def migrations():
     node.start(static_seal(new.hex(), "old")).logs("restore that key")
     rotated = static_seal("env://KEY", "new", previous_key="file://" + write("key", old.hex() + "\n"), previous_key_id="old")
     wait_for_keys(node.start(rotated, KEY=base64.b64encode(new).decode()), "new")
-    migrate(static_seal(base64.urlsafe_b64encode(new).decode().rstrip("="), "new", disabled=True), "shamir")
+    # The platform replaces the file of a running node, which still has the former id.
+    node.start(static_seal("file://" + write("key", new), "new")).serves()
+    old, new = new, b"\xfb" * 32
+    os.replace(write("next", new), "key")
+    wait_for_keys(node, "new")
+    wait_for_keys(node.start(static_seal(new.hex(), "newer", previous_key=old.hex(), previous_key_id="new")), "newer")
+    migrate(static_seal(base64.urlsafe_b64encode(new).decode().rstrip("="), "newer", disabled=True), "shamir")
 
 
 if __name__ == "__main__":

@@ -45,8 +45,10 @@ class Service:
     def authenticate(self):
         while self.fault == "slow":
             time.sleep(0.1)
-        self.caller = self.tokens.get(request.headers.get("Authorization"))
-        return self.caller
+        # A request without a token must not affect one that runs beside it.
+        if caller := self.tokens.get(request.headers.get("Authorization")):
+            self.caller = caller
+        return caller
 
 
 azure = Service(lambda: rsa.generate_private_key(65537, 2048))

@@ -159,6 +159,10 @@ impl Parameters<'_, '_> {
             .text("cert_path", &["VAULT_AZUREKEYVAULT_CERTIFICATE_PATH", "AZURE_CLIENT_CERTIFICATE_PATH"])?;
         match (path, self.secret("cert_bytes", SEAL, false, "")?) {
             (Some(_), Some(_)) => Err(needs("only one of \"cert_path\" and \"cert_bytes\"")),
+            // Messages name the path, so it must not be the private key.
+            (Some(path), None) if path.contains("-----BEGIN") => {
+                Err(needs("a path in \"cert_path\"; PEM text belongs in \"cert_bytes\""))
+            }
             (path, bytes) => Ok(path.map(|path| SecretSource::File(path.into())).or(bytes)),
         }
     }

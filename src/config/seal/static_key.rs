@@ -104,6 +104,15 @@ impl StaticSealConfig {
     }
 }
 
+/// Whether a text is a path or a placeholder. With 32 characters, it would be a key that is not secret.
+/// A random text can start in the same way, but has letters of both cases.
+fn is_reference(text: &str) -> bool {
+    let is_enclosed = |(start, end)| text.starts_with(start) && text.ends_with(end);
+    let has_both_cases = text.contains(char::is_lowercase) && text.contains(char::is_uppercase);
+    let is_name = text.starts_with(['/', '$']) && !has_both_cases && !text.ends_with('=');
+    is_name || [("${", "}"), ("$(", ")"), ("{{", "}}")].into_iter().any(is_enclosed)
+}
+
 fn needs(what: &str) -> SettingsFault {
     SettingsFault::Missing(format!("seal \"static\" needs {what}"))
 }
@@ -126,6 +135,9 @@ impl Parameters<'_, '_> {
             (Some(id), _) if id.len() > MAX_LEN => {
                 Err(needs(&format!("a \"{key}_id\" of at most {MAX_LEN} bytes")))
             }
+            (_, Some(SecretSource::Text(text))) if is_reference(text.expose()) => Err(needs(&format!(
+                "a key in \"{key}\", not a path or a placeholder; write file:///PATH or env://NAME"
+            ))),
             (Some(id), Some(source)) => Ok(Some(StaticKey { id, source })),
             (None, None) => Ok(None),
             _ => Err(needs(&format!("both \"{key}\" and \"{key}_id\""))),

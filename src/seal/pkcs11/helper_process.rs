@@ -75,7 +75,8 @@ impl HelperProcess {
         // `env://` may name any variable. Shorter values are not PINs and may occur by chance.
         let holds_pin =
             |value: &OsStr| pin.len() >= SHORTEST_PIN && value.as_bytes() == pin.expose().as_bytes();
-        for (name, _) in std::env::vars_os().filter(|(_, value)| holds_pin(value)) {
+        let is_static_key = |name: &OsStr| name.to_string_lossy().contains("_STATIC_SEAL_");
+        for (name, _) in std::env::vars_os().filter(|(name, value)| holds_pin(value) || is_static_key(name)) {
             command.env_remove(name);
         }
         let child = command.spawn()?;

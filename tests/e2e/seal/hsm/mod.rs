@@ -500,6 +500,7 @@ fn a_hung_helper_process_exits_with_its_parent() {
     command
         .arg(format!("-lib={}", fixture.module.display()))
         .env("VAULT_HSM_PIN", secret)
+        .env("BAO_STATIC_SEAL_CURRENT_KEY", format!("{secret:-<32}"))
         .env("OF_A_STANZA", secret);
     let mut parent = fixture.configure(&mut command).spawn().unwrap();
     let helper = wait_for("helper", || helper_of(parent.id()));
