@@ -60,7 +60,7 @@ pub struct Variables {
 struct Rename {
     flag: String,
     /// `None` stands for the first secret that has the field.
-    secret: Option<String>,
+    path: Option<String>,
     field: String,
     name: String,
 }
@@ -77,9 +77,9 @@ impl Rename {
         let (source, name) =
             flag.rsplit_once('=').ok_or_else(|| invalid("the form is FIELD=NAME or PATH:FIELD=NAME"))?;
         check_name(name).map_err(|why| invalid(&why))?;
-        let (secret, field) =
+        let (path, field) =
             source.rsplit_once(':').map_or((None, source), |(path, field)| (Some(secret_path(path)), field));
-        Ok(Self { flag: flag.to_owned(), secret, field: field.to_owned(), name: name.to_owned() })
+        Ok(Self { flag: flag.to_owned(), path, field: field.to_owned(), name: name.to_owned() })
     }
 }
 
@@ -125,8 +125,8 @@ impl Variables {
 
     /// Returns the name of the variable for a field, and uses up its `-rename`.
     fn take_name(&mut self, secret: &str, field: &str) -> Result<String, String> {
-        let find = |secret: Option<&str>| {
-            self.renames.iter().position(|rename| rename.field == field && rename.secret.as_deref() == secret)
+        let find = |path: Option<&str>| {
+            self.renames.iter().position(|rename| rename.field == field && rename.path.as_deref() == path)
         };
         let position = find(Some(secret)).or_else(|| find(None));
         let name = position.map_or_else(|| field.to_owned(), |at| self.renames.remove(at).name);
