@@ -9,7 +9,7 @@ use super::{EngineRequest, MountView};
 use crate::{
     lease::secret::{self, LeaseTerms, SecretLease, Stage},
     logical::{ApiError, HandlerResult, Logical, ResponseBody, record::Record},
-    state::{Transaction, blocking_if},
+    state::{Preparation, Transaction, blocking_if},
     token::token_hash,
 };
 
@@ -74,7 +74,8 @@ impl MountView<'_> {
         lease.unsettled_until_ms = self.now_ms() + SETTLE_MS;
         lease.schedule(lease.unsettled_until_ms, self.txn)?;
         let (key, call) = (lease.key().to_owned(), call_until(Instant::now() + CALL_TIMEOUT, create(&lease)));
-        Err(self.commit_and_call(async { Creation(key, call.await) }))
+        let call = Preparation::new(async { Ok(Creation(key, call.await)) }).at(&terms.server);
+        Err(self.txn.commit_and_call(self.mount.id, call))
     }
 
     /// Returns the response in the run after [`lease_after_call`](Self::lease_after_call).
@@ -84,13 +85,26 @@ impl MountView<'_> {
         self.try_prepared().map(|creation| self.complete(request, creation))
     }
 
-    /// Whether a lease of the mount has this server in its terms. It reads all of them.
-    pub fn has_leases_at(&mut self, server: &str) -> Result<bool, ApiError> {
-        let (folder, mut found) = ([secret::BY_MOUNT, &self.mount.id.to_string()], false);
+    /// Whether a lease with this server may have a record that `matches`. It reads all leases of the mount.
+    pub fn has_leases_at<T: Record>(
+        &mut self,
+        server: &str,
+        matches: impl Fn(T) -> bool,
+    ) -> Result<bool, ApiError> {
+        let (folder, mut leases) = ([secret::BY_MOUNT, &self.mount.id.to_string()], Vec::new());
         blocking_if(true, || {
-            secret::for_each(&folder, self.txn, |lease| found |= lease.terms.server == server)
-        })?;
-        Ok(found)
+            secret::for_each(&folder, self.txn, |lease| {
+                leases.extend((lease.terms.server == server).then_some(lease))
+            })?;
+            Ok(leases.iter().any(|lease| {
+                self.txn.without_dependency(|txn| lease.secret::<T>(txn)).ok().is_none_or(&matches)
+            }))
+        })
+    }
+
+    /// Reads a lease of the mount, in any stage.
+    pub fn find_lease(&mut self, lease_id: &str) -> Result<Option<SecretLease>, ApiError> {
+        Ok(SecretLease::find(lease_id, self.txn)?.filter(|lease| lease.mount == self.mount.id))
     }
 
     /// Reads the record that the engine has stored with a lease.

@@ -27,7 +27,7 @@ use crate::{
 /// Maximum duration of a preparation, shorter than the timeout of a forwarded request.
 const TIMEOUT: Duration = Duration::from_secs(45);
 
-/// Maximum number of unfinished preparations of one mount, and of one client address there.
+/// Maximum number of unfinished preparations of one [`Pool`], and of one client address there.
 ///
 /// Each keeps its request in memory, for as long as another server decides.
 const MAX_PER_MOUNT: usize = 1_024;
@@ -36,8 +36,10 @@ const MAX_PER_ADDRESS: usize = 512;
 /// Counts the unfinished preparations of each pool.
 static UNFINISHED: Mutex<BTreeMap<Pool, Arc<FairSemaphore>>> = Mutex::new(BTreeMap::new());
 
-/// A mount, and whether the work is for its public routes. A flood of those leaves room for the others.
-type Pool = ([u8; 16], bool);
+/// A mount, whether the work is for its public routes, and the server that it calls.
+///
+/// A flood in one pool leaves room in the others.
+type Pool = ([u8; 16], bool, String);
 
 tokio::task_local! {
     static CLIENT: String;
@@ -60,6 +62,8 @@ pub struct Preparation {
     pub(super) is_public: bool,
     is_exclusive: bool,
     is_on_cpu: bool,
+    server: String,
+    permit: Option<FairPermit>,
 }
 
 /// The result of slow work that was done before a transaction, and the records it is based on.
@@ -85,6 +89,8 @@ impl Preparation {
             is_public: false,
             is_exclusive: false,
             is_on_cpu: false,
+            server: String::new(),
+            permit: None,
         }
     }
 
@@ -104,6 +110,19 @@ impl Preparation {
     /// For work that creates a record. Of many equal requests, only the first then does the work.
     pub fn exclusive(self) -> Self {
         Self { is_exclusive: true, ..self }
+    }
+
+    /// Names the server that the work calls, in a mount with several. Each has its own limit of unfinished work.
+    pub fn at(self, server: &str) -> Self {
+        Self { server: server.to_owned(), ..self }
+    }
+
+    /// Counts the work as unfinished from now on, so that [`run`](Self::run) does not refuse it.
+    pub fn admit(&mut self, client: &str) -> Result<(), ApiError> {
+        if self.permit.is_none() {
+            self.permit = Some(admit((self.mount.0, self.is_public, self.server.clone()), client)?);
+        }
+        Ok(())
     }
 
     /// Whether [`exclusive`](Self::exclusive) was called.
@@ -130,8 +149,8 @@ impl Preparation {
     ///
     /// # Errors
     /// The error of the work. [`ApiError::Busy`] if it takes too long, or too much work is unfinished.
-    pub async fn run(self, client: &str) -> Result<Prepared, ApiError> {
-        let _unfinished = admit((self.mount.0, self.is_public), client)?;
+    pub async fn run(mut self, client: &str) -> Result<Prepared, ApiError> {
+        self.admit(client)?;
         let late = |_| ApiError::Busy("the request needed too long to prepare; try again".to_owned());
         let value = timeout(TIMEOUT, CLIENT.scope(client.to_owned(), self.work)).await.map_err(late)??;
         Ok(Prepared { value, reads: self.reads, mount: self.mount })
@@ -205,7 +224,7 @@ mod tests {
         let (node, mount) = (leader(), MountId([8; 16]));
         let client = |number: usize| format!("10.0.{}.{}:1", number / 256, number % 256);
         let _flood: Vec<_> =
-            (0..MAX_PER_MOUNT).map(|number| admit((mount.0, true), &client(number))).collect();
+            (0..MAX_PER_MOUNT).map(|number| admit((mount.0, true, String::new()), &client(number))).collect();
         for is_public in [true, false] {
             let mut txn = Transaction::begin(&node.node.unsealed().unwrap().barrier, &*node.replica);
             txn.is_public = is_public;

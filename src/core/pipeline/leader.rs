@@ -280,8 +280,12 @@ async fn commit_first_step(
     mut txn: Transaction,
     replica: &dyn Consensus,
 ) -> Result<ControlFlow<LeaderOutcome, Option<Preparation>>, ApiError> {
-    let (work, _guards, report) = (txn.take_call(), txn.take_guards(), txn.take_reports());
-    work.as_ref().map_or(Ok(()), |work| call.core.check_may_call(work))?;
+    let (mut work, _guards, report) = (txn.take_call(), txn.take_guards(), txn.take_reports());
+    // A refused call must leave no intent.
+    if let Some(work) = &mut work {
+        call.core.check_may_call(work)?;
+        work.admit(&call.request.client_address)?;
+    }
     check_disk_space(call.request.operation, &txn, replica)?;
     // The id of the request belongs to the log entry with its response.
     let mut id = call.request.id;

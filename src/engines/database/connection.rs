@@ -4,8 +4,8 @@ use serde_json::{Map, Value};
 
 use super::{
     check_name, credentials,
-    driver::{Dialect, Pool, without_password},
-    failure,
+    driver::{Dialect, Error, Pool, without_password},
+    failure, former,
     roles::Statements,
     rotation,
 };
@@ -36,9 +36,6 @@ const POSTGRESQL: &str = "postgresql-database-plugin";
 /// The databases of Vault's other plugins.
 const MISSING: &str = "cassandra couchbase elasticsearch hana influxdb mongodb mongodbatlas mssql oracle redis \
                        redis-elasticache redshift snowflake";
-
-/// Folder of the deleted connections that still have leases, and the name of the task that empties it.
-pub const DELETED: &str = "deleted-config";
 
 settings! {
     /// How the vault reaches a database. A read shows most `hidden` fields in `connection_details`.
@@ -226,8 +223,8 @@ pub fn write(
     connection.check(&fields).map_err(refused)?;
     let kept = rotation::config_written(name, old.as_ref(), &mut connection, view)?;
     verify(&connection, refused, view)?;
+    former::replace(name, old.as_ref(), Some(&connection), view)?;
     connection.save(name, view)?;
-    view.delete(&[DELETED, name])?;
     // Vault warns only of a password in a real URL.
     let url = connection.url();
     let warning = (url.contains("://") && without_password(url) != url).then(|| {
@@ -242,20 +239,10 @@ pub fn write(
 pub fn delete(request: &EngineRequest<'_>, _: NoFields, view: &mut MountView) -> HandlerResult {
     let name = request.param("name");
     if let Some(connection) = Connection::load(name, view)? {
-        view.put(&[DELETED, name], &connection)?;
-        view.schedule(view.now_ms(), &[DELETED, name])?;
+        former::replace(name, Some(&connection), None, view)?;
         rotation::config_deleted(name, view)?;
     }
     Connection::delete(request, NoFields, view)
-}
-
-/// The task that removes the copy of a deleted connection.
-pub fn forget_if_unused(name: &str, view: &mut MountView) -> Result<(), ApiError> {
-    let path = [DELETED, name];
-    if view.get::<Connection>(&path)?.is_some() && view.has_leases_at(name)? {
-        return view.schedule(view.now_ms() + 60_000, &path);
-    }
-    view.delete(&path)
 }
 
 /// Closes the sessions of a connection. Each version of its record has its own pool.
@@ -287,7 +274,13 @@ fn verify(
     if !connection.verify_connection {
         return Ok(());
     }
-    let failed = move |error| refused(format!("error verifying connection: {error}"));
+    let is_mysql = connection.dialect() == Dialect::Mysql;
+    let failed = move |error: Error| {
+        refused(match error.to_string().strip_prefix("failed to connect: ") {
+            Some(reason) if is_mysql => format!("error verifying - ping: {reason}"),
+            _ => format!("error verifying connection: {error}"),
+        })
+    };
     view.prepare(|_| Ok(Preparation::new(async move { pool.verify().await.map_err(failed) })))
 }
 

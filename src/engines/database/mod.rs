@@ -6,6 +6,8 @@
 mod connection;
 mod credentials;
 mod driver;
+mod former;
+mod names;
 mod roles;
 mod rotation;
 mod users;
@@ -59,7 +61,8 @@ impl Engine for Database {
 
     fn run_task(&self, task: &[&str], view: &mut MountView) -> Result<(), ApiError> {
         match task {
-            [connection::DELETED, name] => connection::forget_if_unused(name, view),
+            [former::FOLDER, name, server] => former::forget_if_unused(name, server, view),
+            [names::FOLDER, key] => names::forget_if_unused(key, view),
             _ => rotation::run_task(task, view),
         }
     }

@@ -5,10 +5,11 @@ use std::sync::Arc;
 use bincode::{Decode, Encode};
 
 use super::{
-    connection::DELETED,
-    credentials,
-    driver::{Account, Error, ErrorKind, Job, Pool},
+    check_name, credentials,
+    driver::{Account, Error, ErrorKind, Job, Pool, server_id},
     failure,
+    former::Servers,
+    names,
     roles::{Role, Statements},
 };
 use crate::{
@@ -22,7 +23,9 @@ const EXPIRY_MARGIN_MS: u64 = 30_000;
 
 /// What a lease stores: enough to revoke the user when its role is gone.
 #[derive(Clone, Encode, Decode)]
-struct User {
+pub struct User {
+    /// The [`server_id`] of its connection at the creation.
+    pub server: String,
     account: Account,
     role: String,
     revocation_statements: Statements,
@@ -36,6 +39,7 @@ pub fn create(request: &EngineRequest<'_>, _: NoFields, view: &mut MountView) ->
         return response;
     }
     let name = request.param("name");
+    check_name(name)?;
     let role = Role::load(name, view)?.ok_or_else(|| ApiError::invalid(format!("unknown role: {name}")))?;
     let pool = Pool::of(&role.db_name, view)?;
     if !pool.connection.allows(name) {
@@ -47,19 +51,29 @@ pub fn create(request: &EngineRequest<'_>, _: NoFields, view: &mut MountView) ->
     let policy = role.credential_config.0.get("password_policy").unwrap_or(&pool.connection.password_policy);
     let password = credentials::password(policy, view)?;
     let user = User {
+        server: server_id(&pool.connection),
         account: unused_account(request, &role, &pool, view)?,
         role: name.to_owned(),
         revocation_statements: role.revocation_statements.clone(),
         rollback_statements: role.rollback_statements.clone(),
     };
-    view.lease_after_call(request, &role.terms(), &user, |lease| {
+    let may_repeat = !pool.connection.username_template.is_empty();
+    let name_key =
+        may_repeat.then(|| names::check_free(&user.server, &user.account.name, view)).transpose()?;
+    let mut reservation = None;
+    let first_step = view.lease_after_call(request, &role.terms(), &user, |lease| {
+        reservation = name_key.map(|key| (key, lease.clone()));
         let (account, expires_ms) = (user.account.clone(), lease.expires_ms.saturating_add(EXPIRY_MARGIN_MS));
         async move {
             let job = Job::Create { password: &password, expires_ms, rollback: &role.rollback_statements.0 };
             pool.run(job, &account, &role.creation_statements.0).await.map_err(call_error)?;
             Ok(json::object([("username", account.name.into()), ("password", password.expose().into())]))
         }
-    })
+    });
+    if let Some((key, lease)) = reservation {
+        names::reserve(&key, &lease, view)?;
+    }
+    first_step
 }
 
 /// Chooses the name of a new user.
@@ -88,7 +102,7 @@ fn unused_account(
     let pool = Arc::clone(pool);
     let check =
         async move { pool.run(Job::CheckUnused, &account, &[]).await.map(|()| account).map_err(failure) };
-    view.prepare(|_| Ok(Preparation::new(check)))?;
+    view.prepare(|_| Ok(Preparation::new(check).at(&role.db_name)))?;
     view.prepared()
 }
 
@@ -115,7 +129,7 @@ pub fn renew(lease: &SecretLease, view: &mut MountView) -> Result<(), ApiError> 
             .await
             .map_err(not_renewed)
     };
-    view.prepare(|_| Ok(Preparation::new(call)))
+    view.prepare(|_| Ok(Preparation::new(call).at(&lease.terms.server)))
 }
 
 fn renewable(lease: &SecretLease, view: &mut MountView) -> Result<(User, Role), ApiError> {
@@ -141,14 +155,15 @@ pub fn revoke(lease: &SecretLease, view: &mut MountView) -> Result<(), ApiError>
         user.revocation_statements = role.revocation_statements;
         user.rollback_statements = role.rollback_statements;
     }
-    let pool = view.connections(&[DELETED, server])?.map_or_else(|| Pool::of(server, view), Ok)?;
+    let servers = Servers::of(server, &user.server, view)?;
     let (job, statements) = match lease.unsettled_until_ms {
         0 => (Job::Revoke, user.revocation_statements),
         _ if user.rollback_statements.0.is_empty() => (Job::RollBack, user.revocation_statements),
         _ => (Job::RollBack, user.rollback_statements),
     };
     let call = async move {
-        pool.run(job, &user.account, &statements.0)
+        servers
+            .revoke(job, &user.account, &statements.0)
             .await
             .map_err(|error| ApiError::Internal(error.to_string()))
     };

@@ -15,6 +15,16 @@ use crate::common::{one_node, three_nodes};
 #[tokio::test]
 #[ignore = "tests/run --all: needs PostgreSQL"]
 async fn failed_database_delays_only_its_own_requests() {
+    Box::pin(fail_database(32)).await;
+}
+
+#[tokio::test]
+#[ignore = "tests/run --long: more requests than can wait for one database"]
+async fn failed_database_refuses_only_its_own_requests_at_scale() {
+    Box::pin(fail_database(520)).await;
+}
+
+async fn fail_database(clients: u64) {
     let Some(mut db) = Database::start(Kind::Postgres).await else { return };
     let cluster = one_node().ready().await.unwrap();
     let mount = Mount::new(cluster.at(0), &db).await;
@@ -24,15 +34,25 @@ async fn failed_database_delays_only_its_own_requests() {
     config["verify_connection"] = json!(false);
     mount.write("db/config/silent", config).await;
     mount.role("silent", json!({ "db_name": "silent" })).await;
-    let is_waiting = Cell::new(true);
-    let waiting = join_all((0..32).map(|_| async {
-        assert_fails(mount.user("silent").await, "failed to connect");
-        is_waiting.set(false);
+    let has_failed = Cell::new(false);
+    // The listener limits the number of unfinished handshakes.
+    let pauses = (0..clients).map(|client| tokio::time::sleep(Duration::from_millis(15 * client)));
+    let waiting = join_all(pauses.map(|pause| async {
+        pause.await;
+        let error = mount.user("silent").await.unwrap_err();
+        assert!(
+            ["too many requests", "failed to connect", "no session in time"]
+                .iter()
+                .any(|text| error.contains(text)),
+            "{error}"
+        );
+        has_failed.set(true);
     }));
     let (_, user) = tokio::join!(waiting, async {
-        let _accepted = silent.accept().await.unwrap();
+        let (_accepted, is_flood) = (silent.accept().await.unwrap(), clients > 512);
+        until("a request is refused", || !is_flood || has_failed.get()).await;
         let user = mount.user("app").await.unwrap();
-        assert!(is_waiting.get());
+        assert_eq!(has_failed.get(), is_flood);
         drop(silent);
         user
     });
@@ -42,6 +62,46 @@ async fn failed_database_delays_only_its_own_requests() {
     assert_fails(Mount::through(cluster.at(0), &db).lease("revoke", &user).await, "failed to connect");
     db.restart().await;
     Mount::through(cluster.at(0), &db).wait_for_no_users().await;
+}
+
+#[tokio::test]
+#[ignore = "tests/run --long: waits for slow statements"]
+async fn revocation_overtakes_creations_at_scale() {
+    let Some(db) = Database::start(Kind::MariaDb).await else { return };
+    let cluster = one_node().ready().await.unwrap();
+    let mount = Mount::new(cluster.at(0), &db).await;
+    let user = mount.user("app").await.unwrap();
+    mount.role("slow", json!({ "then": "DO SLEEP(1)" })).await;
+    tokio::join!(join_all((0..48).map(|_| mount.user("slow"))), async {
+        until("some users exist", || mount.users() > 5).await;
+        mount.lease("revoke", &user).await.unwrap();
+        assert!(mount.users() < 40);
+    });
+}
+
+#[tokio::test]
+#[ignore = "tests/run --all: needs PostgreSQL"]
+async fn users_of_a_former_server_are_revoked() {
+    let Some(mut old) = Database::start(Kind::Postgres).await else { return };
+    let Some(new) = Database::start(Kind::Postgres).await else { return };
+    let cluster = one_node().ready().await.unwrap();
+    let (before, after) = (Mount::new(cluster.at(0), &old).await, Mount::through(cluster.at(0), &new));
+    let users = join_all((0..4).map(|_| async { before.user("app").await.unwrap() })).await;
+    let mut config = new.config();
+    config["connection_url"] = json!(format!("postgres://{}?target_session_attrs=primary", new.address));
+    after.write("db/config/main", config.clone()).await;
+    after.lease("revoke", &users[0]).await.unwrap();
+    after.call("DELETE", "db/config/main", None).await.unwrap();
+    after.write("db/config/main", config).await;
+    after.lease("revoke", &users[1]).await.unwrap();
+    assert_eq!(before.users(), 2);
+
+    // A failover to a replica that has only one of the users.
+    old.stop();
+    new.sql(&format!(r#"CREATE USER "{}""#, users[2].name));
+    after.lease("revoke", &users[2]).await.unwrap();
+    assert_eq!(after.users(), 0);
+    assert_fails(after.lease("revoke", &users[3]).await, "at the former address");
 }
 
 #[tokio::test]

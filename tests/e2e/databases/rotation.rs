@@ -108,6 +108,7 @@ async fn passwords_are_rotated() {
         wrong_statements_lose_no_password(node, &db).await;
         concurrent_rotations_agree(node, &db).await;
         first_password_does_not_replace_the_rotated_one(node, &db).await;
+        url_can_add_to_the_name(node, &db).await;
 
         assert!(password(node, "copied").await == FIRST && works(&db, "copied", FIRST));
         write(
@@ -122,6 +123,16 @@ async fn passwords_are_rotated() {
             .await;
         assert!(!node.log().contains(&password(node, "app").await) && !node.log().contains(FIRST));
     }
+}
+
+async fn url_can_add_to_the_name(node: &Node, db: &Database) {
+    create_user(db, "name_suffix");
+    let url = db.config()["connection_url"].as_str().unwrap().replace("name}}", "name}}_suffix");
+    let clause = if db.kind == Kind::Postgres { "PASSWORD" } else { "IDENTIFIED BY" };
+    let statement = ["ALTER USER name_suffix", clause, "'{{password}}'"].join(" ");
+    let fields = json!({ "connection_url": url, "root_rotation_statements": statement });
+    write(node, "db/config/suffix", with(config(db, "name"), fields)).await;
+    write(node, "db/rotate-root/suffix", json!({})).await;
 }
 
 async fn wrong_roles_are_refused(node: &Node, db: &Database) {
@@ -151,6 +162,7 @@ async fn wrong_statements_lose_no_password(node: &Node, db: &Database) {
     write(node, "db/static-roles/app", role("app", json!({ "rotation_statements": "SELECT 1" }))).await;
     refused(node, "db/rotate-role/app", json!({}), 500, rejected).await;
     wait_for_text(node, "db/static-roles/app", rejected).await;
+    wait_for_text(node, "db/static-creds/app", "A rotation is unfinished").await;
     assert!(works(db, "app", &password(node, "app").await));
     write(node, "db/config/main", json!({ "root_rotation_statements": [] })).await;
 
@@ -184,7 +196,7 @@ async fn concurrent_rotations_agree(node: &Node, db: &Database) {
 }
 
 async fn first_password_does_not_replace_the_rotated_one(node: &Node, db: &Database) {
-    refused(node, "db/config/main", config(db, "own"), 400, "error verifying connection").await;
+    refused(node, "db/config/main", config(db, "own"), 400, "error verifying").await;
     let unverified = with(config(db, "own"), json!({ "verify_connection": false }));
     assert!(write(node, "db/config/main", unverified).await.contains("The rotated password was kept"));
     write(node, "db/rotate-role/app", json!({})).await;

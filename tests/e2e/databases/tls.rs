@@ -83,7 +83,7 @@ async fn mariadb_enforces_tls_settings() {
         ("tls=skip-verify&parseTime=true&charset=utf8", json!({ "username": "tls" }), ""),
         ("tls=preferred", json!({ "username": "tls" }), ""),
         ("", json!({ "username": "tls", "tls_ca": ca }), ""),
-        ("tls=true", json!({}), "failed to connect"),
+        ("tls=true", json!({}), "error verifying - ping"),
         ("", json!({ "tls_ca": foreign_ca() }), "certificate"),
         ("", json!({ "tls_ca": foreign_ca(), "tls_skip_verify": true }), ""),
         ("", json!({ "tls_ca": ca, "tls_server_name": "other" }), "certificate"),

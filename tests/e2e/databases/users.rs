@@ -200,6 +200,9 @@ async fn failed_creation_leaves_nothing(mount: &Mount<'_>) {
     assert_fails(mount.user("broken").await, "'[password]'");
     assert_eq!((mount.users(), mount.leases("broken").await), (0, 0));
     assert!(mount.db.sql("SELECT name FROM shop.undone").starts_with("v-root-broken-"));
+    mount.role("typo", json!({ "then": "SELECT '{{1,2}}', '{{ password }}'" })).await;
+    assert_fails(mount.user("typo").await, "unknown placeholder {{ password }}");
+    assert_eq!((mount.users(), mount.leases("typo").await), (0, 0));
 }
 
 async fn owner_of_a_table_loses_its_login(mount: &Mount<'_>) {
@@ -222,7 +225,10 @@ async fn existing_user_is_not_touched(mount: &Mount<'_>) {
     let users = Vec::from_iter(join_all((0..8).map(|_| mount.user("v-same"))).await.into_iter().flatten());
     assert_eq!((users.len(), mount.leases("v-same").await), (1, 1));
     assert_eq!(mount.read_as(&users[0]).unwrap(), "42");
+    mount.db.sql(mount.pick(r#"ALTER USER "v-same" RENAME TO gone"#, "DROP USER 'v-same'@'127.%'"));
+    assert_fails(mount.user("v-same").await, "has a lease already");
     mount.lease("revoke", &users[0]).await.unwrap();
+    mount.lease("revoke", &mount.user("v-same").await.unwrap()).await.unwrap();
 }
 
 async fn quotes_change_no_statement(mount: &Mount<'_>) {

@@ -106,6 +106,15 @@ impl Address {
     }
 }
 
+/// Returns a hash of the host and the port of a connection.
+pub fn server_id(connection: &Connection) -> String {
+    let mut address = Address::parse(connection).unwrap_or_default();
+    let default_port = if connection.dialect() == Dialect::Postgres { "5432" } else { "3306" };
+    let host = address.take("hostaddr").or_else(|| address.take("host")).unwrap_or_default();
+    let port = address.take("port").unwrap_or_else(|| default_port.to_owned());
+    blake3::hash(format!("{host}:{port}").as_bytes()).to_string()
+}
+
 /// Replaces the passwords and keys in a URL of any form, also an invalid one, by `xxxxx`.
 pub fn without_password(url: &str) -> String {
     let mut ranges = Vec::from_iter(login_password(url));
@@ -136,7 +145,12 @@ fn login_password(url: &str) -> Option<Range<usize>> {
     let login = url.split_once("://").filter(|(scheme, _)| is_name(scheme)).map_or(url, |(_, rest)| rest);
     let (_, rest) = login.split_once(':').filter(|(user, _)| !user.contains('='))?;
     let start = url.len() - rest.len();
-    // The options can have an `@`, too.
+    // The options can have an `@`, too, as in `host:5432/shop?user=app@server`.
+    let (before, _) = rest.split_once('@')?;
+    let is_port = before.split_once('/').is_some_and(|(port, _)| port.parse::<u16>().is_ok());
+    if login != url && is_port && before.split_once('?').is_some_and(|(_, query)| query.contains('=')) {
+        return None;
+    }
     let length = if rest.starts_with(PASSWORD) { rest.find('@') } else { rest.rfind('@') };
     Some(start..start + length?)
 }
@@ -208,6 +222,8 @@ mod tests {
         for (form, password) in [
             ("postgres://u:*@h:1/d", "a/b@c"),
             ("postgres://h:1/d?password=*&a=b", "a b"),
+            ("postgres://h:1/d?user=a@b&password=*", "c"),
+            ("postgres://u:*@h/d?a=b", "1/c"),
             ("host=::1 password = * user=a@b", r"'a \' b'"),
             ("u:*@tcp(h:1)/", "a://b@"),
         ] {

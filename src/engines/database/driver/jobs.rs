@@ -119,7 +119,8 @@ impl Steps<'_> {
     async fn execute(&mut self, statements: &[String]) -> Result<(), Error> {
         let statements = sql::render(statements, &self.values, self.dialect).map_err(Error::no_effect)?;
         self.session.execute(&statements).await.map_err(|error| {
-            Error { message: self.values.redact(&error.message), ..error }.context("failed to execute query")
+            let error = Error { message: self.values.redact(&error.message), ..error };
+            if self.dialect == Dialect::Postgres { error.context("failed to execute query") } else { error }
         })
     }
 
@@ -165,7 +166,9 @@ impl Steps<'_> {
         let closed = self.close_all_sessions().await;
         match self.remove(&found, statements).await {
             // The statements may expect a user that an earlier attempt has dropped.
-            Err(error) if found.is_empty() && error.kind != ErrorKind::Unknown => {}
+            Err(error) if found.is_empty() && error.kind != ErrorKind::Unknown => {
+                tracing::warn!(user = name, %error, "the revocation statements of a missing database user failed");
+            }
             Err(error) if locked.is_ok() && closed.is_ok() => {
                 return Err(error.context(format!("{name:?} has lost its login, but cannot be dropped")));
             }

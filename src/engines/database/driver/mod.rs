@@ -21,7 +21,7 @@ use tokio::{
 
 use self::address::Address;
 pub use self::{
-    address::without_password,
+    address::{server_id, without_password},
     jobs::{Account, Job},
 };
 use super::connection::{self, Connection};
@@ -78,7 +78,8 @@ impl Error {
         Self::new(ErrorKind::NoEffect, message)
     }
 
-    fn context(self, context: impl Display) -> Self {
+    /// Puts a text before the message.
+    pub fn context(self, context: impl Display) -> Self {
         Self { message: format!("{context}: {}", self.message), ..self }
     }
 
@@ -115,6 +116,9 @@ pub struct Pool {
     /// As in Vault, an invalid URL is an error only when it is used.
     address: Result<Address, Error>,
     permits: Semaphore,
+    /// Creations and renewals first wait here, so that a flood of either delays no other kind of call.
+    creations: Semaphore,
+    renewals: Semaphore,
     idle: Mutex<Vec<Opened>>,
     catalog_turn: Arc<Semaphore>,
 }
@@ -139,6 +143,8 @@ impl Pool {
             address: Address::parse(&connection),
             connection,
             permits: Semaphore::new(size),
+            creations: Semaphore::new(size),
+            renewals: Semaphore::new(size),
             idle: Mutex::default(),
             catalog_turn: Arc::new(Semaphore::new(1)),
         })
@@ -154,14 +160,20 @@ impl Pool {
         self.address.as_ref().map_or(&self.connection.username, |address| &address.user)
     }
 
-    /// Returns the host and the port of the server, as the URL has them.
-    pub fn address(&self) -> [Option<String>; 2] {
-        ["host", "port"].map(|part| self.address.as_ref().ok()?.options.get(part).cloned())
-    }
-
     /// Checks that the vault's own user has a working session.
     pub async fn verify(&self) -> Result<(), Error> {
         in_time(self.acquire()).await.map(drop)
+    }
+
+    /// Whether the database has a user.
+    pub async fn has_user(&self, account: &Account) -> Result<bool, Error> {
+        in_time(async {
+            let ((mut session, opened), _permit) = self.acquire().await?;
+            let found = session.find(account).await?;
+            self.release((session, opened));
+            Ok(!found.is_empty())
+        })
+        .await
     }
 
     /// Checks that a user can log in.
@@ -186,14 +198,12 @@ impl Pool {
     pub async fn run(&self, job: Job<'_>, account: &Account, statements: &[String]) -> Result<(), Error> {
         let deadline = Instant::now() + CALL_TIMEOUT;
         let call = async {
-            let ((mut session, opened), _permit) = in_time(self.acquire()).await?;
+            let wait = async { Ok((self.turn(job).await, self.acquire().await?)) };
+            let (_turn, ((mut session, opened), _permit)) = in_time(wait).await?;
             let work = job.run(&mut *session, &self.connection, account, statements);
             let late = |_| Error::new(ErrorKind::Unknown, "the database did not answer in time");
             timeout_at(deadline, work).await.map_err(late)??;
-            let (mut idle, limit) = (self.idle.lock(), self.connection.max_idle_connections);
-            if limit == 0 || usize::try_from(limit).is_ok_and(|limit| idle.len() < limit) {
-                idle.push((session, opened));
-            }
+            self.release((session, opened));
             Ok(())
         };
         let result: Result<(), Error> = call.await;
@@ -202,6 +212,14 @@ impl Pool {
             .increment(1);
         tracing::debug!(operation, user = account.name, outcome, "called a database");
         result
+    }
+
+    async fn turn(&self, job: Job<'_>) -> Option<SemaphorePermit<'_>> {
+        match job {
+            Job::CheckUnused | Job::Create { .. } => self.creations.acquire().await.ok(),
+            Job::Renew { .. } => self.renewals.acquire().await.ok(),
+            _ => None,
+        }
     }
 
     async fn acquire(&self) -> Result<(Opened, SemaphorePermit<'_>), Error> {
@@ -222,6 +240,13 @@ impl Pool {
             (result, _) => result?,
         };
         Ok(((session, Instant::now()), permit))
+    }
+
+    fn release(&self, session: Opened) {
+        let (mut idle, limit) = (self.idle.lock(), self.connection.max_idle_connections);
+        if limit == 0 || usize::try_from(limit).is_ok_and(|limit| idle.len() < limit) {
+            idle.push(session);
+        }
     }
 
     async fn connect(&self, user: &str, password: &SecretString) -> Result<Box<dyn Session>, Error> {

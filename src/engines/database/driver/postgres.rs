@@ -23,6 +23,7 @@ const IGNORED_OPTIONS: &str = "client_encoding default_query_exec_mode descripti
 const CONFLICTS: [&str; 3] = ["XX000", "40001", "40P01"];
 const DIVISION_BY_ZERO: &str = "22012";
 const HAS_DEPENDENT_OBJECTS: &str = "2BP01";
+const LOCK_TIMEOUT: &str = "55P03";
 const INSUFFICIENT_PRIVILEGE: &str = "42501";
 
 struct Postgres {
@@ -50,6 +51,7 @@ fn config(mut address: Address) -> Result<Config, Error> {
     address.options.entry("host".to_owned()).or_insert_with(|| "localhost".to_owned());
     for (name, value) in &address.options {
         let name = if name == "database" { "dbname" } else { name };
+        let value = if name == "target_session_attrs" && value == "primary" { "read-write" } else { value };
         let value = value.replace('\\', r"\\").replace('\'', r"\'").replace(' ', r"\ ");
         if CLIENT_OPTIONS.split(' ').any(|known| known == name) {
             keywords += &format!(" {name}='{value}'");
@@ -172,7 +174,22 @@ impl Session for Postgres {
     }
 
     fn lock<'a>(&'a mut self, role: &'a str) -> Reply<'a> {
-        Box::pin(async move { self.execute(&[format!("ALTER ROLE {role} NOLOGIN").into()]).await })
+        Box::pin(async move {
+            let alter = format!("ALTER ROLE {role} NOLOGIN");
+            match self.execute(&[alter.clone().into()]).await {
+                // The user has logged in again, and blocks its role. One message leaves it no time for that.
+                Err(error) if error.has_code(&[LOCK_TIMEOUT]) => {
+                    let close_and_alter = format!(
+                        "SAVEPOINT member; GRANT {role} TO CURRENT_USER; \
+                         SELECT pg_catalog.pg_terminate_backend(pid) FROM pg_catalog.pg_stat_activity \
+                         WHERE usesysid = {}::regrole::oid; ROLLBACK TO member; {alter}",
+                        escape_literal(role)
+                    );
+                    self.execute(&[close_and_alter.into()]).await
+                }
+                result => result,
+            }
+        })
     }
 
     fn drop_user<'a>(&'a mut self, role: &'a str) -> Reply<'a> {

@@ -123,6 +123,11 @@ impl Scanner<'_> {
                     format!("the value of {name} could change the statement; put {name} alone between quotes")
                 })?;
                 self.position += name.len();
+            } else if let Some(name) = placeholder(rest).filter(|_| values.password.is_some()) {
+                // A misspelled one would become the password, or a name that no revocation finds.
+                return Err(
+                    format!("unknown placeholder {name}; ") + "use {{name}}, {{password}} or {{expiration}}"
+                );
             } else if let Some(length) = self.comment(rest) {
                 statement.push_str(if is_outermost { " " } else { &rest[..length] });
                 self.position += length;
@@ -213,6 +218,13 @@ impl Scanner<'_> {
         }
         first.len_utf8()
     }
+}
+
+/// Returns the start of `text` if it looks like a placeholder. An array such as `{{1,2}}` does not.
+fn placeholder(text: &str) -> Option<&str> {
+    let is_part = |character: char| character.is_ascii_alphabetic() || " ._".contains(character);
+    let after = text.strip_prefix("{{")?.trim_start_matches(is_part).strip_prefix("}}")?;
+    text.strip_suffix(after)
 }
 
 fn is_word(character: char) -> bool {

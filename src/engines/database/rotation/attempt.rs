@@ -28,7 +28,7 @@ use super::{
 use crate::{
     engines::database::{
         credentials,
-        driver::{ErrorKind, Pool},
+        driver::{Dialect, ErrorKind, Pool},
     },
     framework::{
         EngineRequest, MountView, NamedRecord,
@@ -109,7 +109,8 @@ fn lock(account: &Account, view: &mut MountView) -> Result<Lock, ApiError> {
         };
         Ok(Preparation::new(async move {
             timeout(LOCK_TIMEOUT, lock.lock_owned()).await.map(Lock::new).map_err(busy)
-        }))
+        })
+        .at(&account.connection))
     })?;
     view.prepared()
 }
@@ -199,7 +200,11 @@ impl Change {
         let Err(error) = self.pool.set_password(&self.username, &self.new, &self.statements).await else {
             return self.verify().await.map(|()| Vec::new());
         };
-        let reason = ApiError::invalid(format!("error setting credentials: {error}"));
+        let prefix = if self.is_root { "" } else { "error setting credentials: " };
+        let reason = ApiError::invalid(match self.pool.connection.dialect() {
+            Dialect::Postgres => format!("{prefix}{error}"),
+            Dialect::Mysql => format!("{prefix}failed to change password: {error}"),
+        });
         let is_unchanged = error.kind != ErrorKind::Failed && !self.is_repeated;
         match error.kind {
             ErrorKind::Unknown => Err(CallError::Unknown(reason)),
@@ -226,6 +231,8 @@ impl Change {
     }
 
     async fn accepts(&self, password: &SecretString) -> bool {
-        !password.is_empty() && self.pool.check_login(&self.username, password).await.is_ok()
+        // The URL can add to the name, as in `{{username}}@server`.
+        let user = if self.is_root { self.pool.user() } else { &self.username };
+        !password.is_empty() && self.pool.check_login(user, password).await.is_ok()
     }
 }

@@ -6,7 +6,11 @@ use super::{
     schedule::Schedule,
 };
 use crate::{
-    engines::database::{connection::Connection, driver::Pool, failure},
+    engines::database::{
+        connection::Connection,
+        driver::{Pool, server_id},
+        failure,
+    },
     framework::{EngineRequest, MountView, NamedRecord},
     logical::{ApiError, HandlerResult, ResponseBody, fields::NoFields},
     secret::SecretString,
@@ -61,10 +65,10 @@ pub fn update_connection(
 
 /// Returns the names and users of the connections with the address of the connection `name`.
 pub fn users_of_same_server(name: &str, view: &mut MountView) -> Result<Vec<(String, String)>, ApiError> {
-    let (address, mut found) = (Pool::of(name, view)?.address(), Vec::new());
+    let (address, mut found) = (server_id(&Connection::require(name, view)?), Vec::new());
     for entry in view.list(Connection::FOLDER)? {
         let pool = Pool::of(&entry.name, view)?;
-        found.extend((pool.address() == address).then(|| (entry.name, pool.user().to_owned())));
+        found.extend((server_id(&pool.connection) == address).then(|| (entry.name, pool.user().to_owned())));
     }
     Ok(found)
 }

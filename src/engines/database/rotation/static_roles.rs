@@ -228,6 +228,7 @@ fn unfinished(reason: &str) -> String {
 
 pub fn read_credentials(request: &EngineRequest<'_>, _: NoFields, view: &mut MountView) -> HandlerResult {
     let name = request.param("name");
+    check_name(name)?;
     let role =
         StaticRole::find(request, view)?.ok_or_else(|| ApiError::invalid(format!("unknown role: {name}")))?;
     check_allowed(name, &Connection::require(&role.db_name, view)?)?;
@@ -246,6 +247,8 @@ pub fn read_credentials(request: &EngineRequest<'_>, _: NoFields, view: &mut Mou
     data.insert("password".to_owned(), account.password.expose().into());
     let doubt = if account.password.is_empty() {
         Some("The password is unknown until its first rotation.")
+    } else if account.pending.is_some() && account.error().is_some() {
+        Some("A rotation is unfinished, so the database may have another password already.")
     } else {
         (known_since_ms < view.restored_ms()?)
             .then_some("The password is from before a restore, and may have changed since.")
