@@ -310,7 +310,7 @@ impl VaultNode {
         let reason = match own.relation(theirs) {
             Relation::SameOrOlder | Relation::Unrelated => return,
             Relation::Descendant => format!(
-                "cluster {own_id} (epoch {}) of this node lost its quorum and was replaced by cluster {theirs_id} (epoch {}), according to {address}. The data of this node is unchanged. If the other cluster is only a copy for a test, stop the copy, then restart and unseal this node. Only if the other cluster is in use instead of this one: stop this node, run `keystead operator raft rebuild -config=FILE` and start it again. That discards the writes that only this side has",
+                "cluster {own_id} (epoch {}) of this node lost its quorum and was replaced by cluster {theirs_id} (epoch {}), according to {address}. The data of this node is unchanged. If the other cluster is only a copy for a test, stop the copy, then restart and unseal this node. Only if the other cluster is in use instead of this one: stop this node, run `keystead operator raft rebuild -config=FILE` and start it again. That discards the writes that only this side has; add -keep to keep a copy",
                 own.epoch, theirs.epoch
             ),
             Relation::Sibling => format!(

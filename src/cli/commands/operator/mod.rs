@@ -297,7 +297,8 @@ pub const COMMANDS: &[Command] = &[
         synopsis: "Moves the votes to the standby site",
         arguments: "[options] SITE",
         about: "Makes the standby site SITE active, and the active site the standby site. No write is lost. Both \
-                sites must run, and all nodes of SITE must be unsealed and have caught up.",
+                sites must run, and all nodes of SITE must be unsealed and have caught up. If the active site \
+                is lost, use \"operator raft recover\" instead.",
         run: Some(&WithFlags(sites::switch)),
         ..Command::DEFAULT
     },

@@ -265,7 +265,7 @@ fn next_steps(node_id: &str, cluster_id: &str, epoch: u64, external_ca: bool, mo
     }
     first
         + "2. Delete the data of every other node before it starts again (operator raft rebuild). Start it and enter\n   \
-           the unseal keys. It joins as a new member.\n\
+           the unseal keys. It joins as a new member. Use rebuild -keep if it may have the lost writes.\n\
            3. A node that starts with its old data stops serving as soon as it is unsealed and connects to this one\n   \
            (retry_join)."
 }

@@ -15,6 +15,8 @@ const SITES_PATH: &str = "sys/storage/raft/sites";
 const CONFIGURATION_PATH: &str = "sys/storage/raft/sites/configuration";
 /// Time for which a change is repeated while the cluster has no leader.
 const RETRY_TIME: Duration = Duration::from_secs(30);
+const UNAVAILABLE: &str = "WARNING! This node is sealed or reaches no leader. The switch waits for about 30 s.\n\
+                           It needs both sites. If the active site is lost, see `keystead operator raft recover -help`.";
 
 /// Runs `operator raft site list`, which shows the sites and what the loss of each would mean.
 pub fn list(invocation: &mut Invocation<'_, '_>) -> Outcome {
@@ -118,7 +120,15 @@ pub fn switch(invocation: &mut Invocation<'_, '_>, flags: &SwitchFlags) -> Outco
     let site = invocation.args[0].trim().to_owned();
     let session = invocation.session()?;
     if invocation.request_mode == RequestMode::Send {
-        warn_if_small(invocation, &read(&session).unwrap_or_default(), &site);
+        match session.read(SITES_PATH, &[]) {
+            Ok(answer) => {
+                let cluster: ClusterSites = response::read(&response::data_of(answer)).unwrap_or_default();
+                warn_if_small(invocation, &cluster, &site);
+            }
+            Err(error) if error.status() == Some(503) => invocation.ui.warn(UNAVAILABLE),
+            // The token may be allowed to switch, but not to read.
+            Err(_) => {}
+        }
     }
     invocation.confirm(flags.yes, &format!("This moves all votes and the leadership to site {site}."))?;
     change(&session, "sys/storage/raft/sites/switch", &json!({"site": site}))
