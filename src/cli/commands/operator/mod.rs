@@ -184,7 +184,7 @@ pub const COMMANDS: &[Command] = &[
         name: "operator drill",
         synopsis: "Rehearses a failover and measures it",
         arguments: "[options] DRILL...",
-        about: "Starts a temporary cluster of three nodes on this machine, writes to it, and causes a fault. Running \
+        about: "Starts a temporary cluster on this machine, writes to it, and causes a fault. Running \
                 clusters are not affected. A drill fails if writes stop for too long (RTO), if a request takes too \
                 long, or if an acknowledged write is lost. With -snapshot, the drill restore uses your backup and your \
                 keys, and reports the age of the backup (RPO).\n\n\

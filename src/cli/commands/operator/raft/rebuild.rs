@@ -26,7 +26,7 @@ pub fn run(invocation: &mut Invocation<'_, '_>, flags: &RebuildFlags) -> Outcome
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| format!("cannot start the event loop: {error}"))?;
     let peers = runtime.block_on(rebuild.peers());
-    invocation.ui.output(&summary(&rebuild, &peers));
+    invocation.ui.output(&summary(&rebuild, &peers, flags.keep));
     if !peers.iter().any(|peer| peer.cluster.has_leader()) {
         if !flags.force {
             return Err(Error::new(NO_LEADER));
@@ -72,7 +72,7 @@ fn open(invocation: &mut Invocation<'_, '_>, flags: &StorageFlags) -> Outcome<Re
 }
 
 /// Describes the node, the data that will be deleted, and the responses of the other members.
-fn summary(rebuild: &Rebuild, peers: &[RetryJoinPeer]) -> String {
+fn summary(rebuild: &Rebuild, peers: &[RetryJoinPeer], keep: bool) -> String {
     let unknown = || "unknown".to_owned();
     let (node, cluster) = match rebuild.member() {
         Ok(Some(member)) => {
@@ -99,7 +99,7 @@ fn summary(rebuild: &Rebuild, peers: &[RetryJoinPeer]) -> String {
         row("Data Directory", rebuild.data_dir().display().to_string()),
         row("Node", node),
         row("Cluster", cluster),
-        row("To Be Removed", contents),
+        row(if keep { "To Be Moved" } else { "To Be Removed" }, contents),
     ];
     rows.extend(
         peers.iter().map(|peer| row(&format!("Peer {}", peer.address), describe_answer(&peer.cluster))),
