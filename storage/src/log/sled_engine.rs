@@ -10,6 +10,7 @@
 //!   by an `fdatasync` through a file handle of our own.
 //! - Values of large leaves go to files that are never synced. Chunks of 64 KiB in database
 //!   segments of 8 MiB stay below that size.
+//! - A tree is not created atomically with its first chunk. So an empty newest tree is no segment.
 //! - Damage is a panic. It is caught and becomes an error.
 //! - A failed write does not wake the threads that wait for it. [`FailureWatch`] does.
 //! - After a failed write sled writes nothing more. If the disk was full, the database is opened
@@ -152,6 +153,12 @@ impl Segments {
                 if let Some(segment) = name.strip_prefix(TREE_PREFIX).and_then(|number| number.parse().ok()) {
                     trees.insert(segment, database.tree(segment)?);
                 }
+            }
+            // A crash can leave a new tree without its header. The next `create` uses that tree.
+            if let Some(newest) = trees.last_entry()
+                && newest.get().first().map_err(|e| database.error("read", e))?.is_none()
+            {
+                newest.remove();
             }
             Ok(trees)
         })?;
@@ -536,6 +543,16 @@ mod tests {
         engine.create(1, b"header").expect("created");
         *engine.segments.write() = None;
         assert_eq!(engine.read_all(1).expect("read"), &b"header"[..]);
+    }
+
+    #[test]
+    fn a_segment_does_not_exist_before_its_header() {
+        let dir = tempfile::tempdir().expect("tempdir");
+        open(dir.path()).create(1, b"header").expect("created");
+        open(dir.path()).with(|segments| segments.database.tree(2).map(drop)).expect("an empty tree");
+        assert_eq!(open(dir.path()).segments(), [1]);
+        open(dir.path()).create(2, b"next").expect("created");
+        assert_eq!(open(dir.path()).read_all(2).expect("read"), &b"next"[..]);
     }
 
     #[test]
