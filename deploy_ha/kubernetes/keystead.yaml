@@ -310,7 +310,7 @@ spec:
       terminationGracePeriodSeconds: 60
       containers:
         - name: keystead
-          image: keystead:0.1.0
+          image: keystead:0.2.0-dev
           imagePullPolicy: IfNotPresent
           args: ["server","-config=/etc/keystead"]
           ports:

@@ -45,7 +45,7 @@ MASKS = [(re.compile(pattern), name) for pattern, name in (
     (r"\b59m\d+s\b", "1h"),
     (r"\b([1-4]?9)m\d+s\b", lambda match: f"{int(match[1]) + 1}m"),
     (r"\b35[4-9]\d\b", "3600"),
-    (r"v[0-9.]+\+builtin(\.vault|\.keystead)?", "PLUGIN_VERSION"),
+    (r"v[0-9.]+(-dev)?\+builtin(\.vault|\.keystead)?", "PLUGIN_VERSION"),
     # The databases had other ports when Vault's results were cached.
     (r"(@|@tcp\()127\.0\.0\.1:\d{4,5}", r"\1DATABASE"),
     # Vault prints headers in any order.

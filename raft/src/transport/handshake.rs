@@ -103,7 +103,7 @@ impl LocalNode {
 }
 
 /// Feature level of this release. A cluster uses the lowest level of its members.
-pub const FEATURE_LEVEL: u32 = 5;
+pub const FEATURE_LEVEL: u32 = 6;
 /// Lowest feature level of a cluster that this release can join, and whose data it can read.
 pub const OLDEST_LEVEL: u32 = 4;
 
