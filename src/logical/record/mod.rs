@@ -2,9 +2,11 @@
 //!
 //! A record is one byte for its version, followed by bincode. Each type counts its versions itself.
 //! bincode has no field names, so every change of a type needs a new version, also a new variant of
-//! an enum, and also in a type that it contains. `CONTRIBUTING.md` has the steps. [`kind`] lists the
-//! numbers with which the barrier authenticates stored records.
+//! an enum, and also in a type that it contains. Only a new last field of the type [`Added`] needs
+//! none. `CONTRIBUTING.md` has the steps. [`kind`] lists the numbers with which the barrier
+//! authenticates stored records.
 
+mod added;
 pub mod kind;
 
 use std::any::type_name;
@@ -15,6 +17,7 @@ use bincode::{
     enc::write::SizeWriter,
 };
 
+pub use self::added::Added;
 use super::ApiError;
 use crate::{barrier::RecordType, secret::SecretBytes};
 
@@ -49,12 +52,20 @@ pub trait Record: Encode + Decode<()> {
         None
     }
 
+    /// Returns the feature level that the values of the [`Added`] fields need. 0 without any.
+    fn level_of_added_fields(&self) -> u32 {
+        0
+    }
+
     /// Encodes the record for a cluster at `feature_level`. Leaves no copy in freed memory.
     ///
     /// # Errors
     /// [`ApiError::Invalid`] if no version that all members read can hold the value.
     /// [`ApiError::TooLarge`].
     fn to_bytes(&self, feature_level: u32) -> Result<SecretBytes, ApiError> {
+        if feature_level < self.level_of_added_fields() {
+            return Err(upgrade_needed(feature_level, self.level_of_added_fields()));
+        }
         if feature_level < Self::FEATURE_LEVEL {
             let previous = self.downgrade();
             let previous = previous.ok_or_else(|| upgrade_needed(feature_level, Self::FEATURE_LEVEL))?;
@@ -115,14 +126,15 @@ fn unknown_version(record: &str, version: u8, known: u8) -> ApiError {
 ///
 /// A second argument names another [`kind`] than `ENGINE`: `record!(Lease, LEASE);`. A third one is
 /// the number of the version, if that is not 1.
+/// The last one names each [`Added`] field with its feature level: `record!(User, added { email: 6 });`.
 macro_rules! record {
-    ($type:ty) => {
-        $crate::logical::record::record!($type, ENGINE);
+    ($type:ty $(, added $added:tt)?) => {
+        $crate::logical::record::record!($type, ENGINE $(, added $added)?);
     };
-    ($type:ty, $kind:ident) => {
-        $crate::logical::record::record!($type, $kind, 1);
+    ($type:ty, $kind:ident $(, added $added:tt)?) => {
+        $crate::logical::record::record!($type, $kind, 1 $(, added $added)?);
     };
-    ($type:ty, $kind:ident, $version:literal) => {
+    ($type:ty, $kind:ident, $version:literal $(, added { $($field:ident: $level:literal),+ })?) => {
         impl $crate::logical::record::Record for $type {
             type Previous = Self;
             const FEATURE_LEVEL: u32 = 0;
@@ -132,6 +144,10 @@ macro_rules! record {
             fn upgrade(previous: Self) -> Self {
                 previous
             }
+
+            $(fn level_of_added_fields(&self) -> u32 {
+                0_u32$(.max(if self.$field.is_stored() { $level } else { 0 }))+
+            })?
         }
     };
 }
