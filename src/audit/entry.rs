@@ -136,21 +136,6 @@ impl JsonText {
         self.0.push('"');
     }
 
-    /// Appends a value as it is.
-    fn value(&mut self, value: &Value) {
-        match value {
-            Value::String(text) => self.string(text),
-            Value::Array(items) => self.items(items.iter(), Self::value),
-            Value::Object(map) => self.braces(|out| {
-                for (name, value) in map {
-                    out.escaped_name(name);
-                    out.value(value);
-                }
-            }),
-            other => self.display(other),
-        }
-    }
-
     /// Appends the name of a field, after a comma unless the field is the first of its object.
     fn escaped_name(&mut self, name: &str) {
         self.comma();
@@ -223,6 +208,14 @@ impl JsonText {
     }
 }
 
+/// Says by its name whether a field is recorded without hashing.
+type IsPlain<'a> = &'a dyn Fn(&str) -> bool;
+
+/// Whether a text contains a private key in the form of PEM, OpenSSH or OpenPGP.
+fn has_private_key(text: &str) -> bool {
+    text.contains("PRIVATE KEY-----") || text.contains("PRIVATE KEY BLOCK-----")
+}
+
 /// The JSON objects that both entries of a request contain.
 pub(super) struct SharedText {
     auth: String,
@@ -258,30 +251,52 @@ impl EntryFormatter<'_> {
     /// Without a valid token, a long text is recorded as its start, `...` and the hash of the whole.
     fn unhashed_text(&self, out: &mut JsonText, context: &AuditContext, text: &str) {
         let start = if context.token.is_some() { text } else { start_of(text, MAX_TEXT_BYTES_WITHOUT_TOKEN) };
-        if start.len() == text.len() {
+        if has_private_key(text) {
+            self.hashed(out, text);
+        } else if start.len() == text.len() {
             out.string(text);
         } else {
             out.string(&format!("{start}...{}", self.salt.hash(text)));
         }
     }
 
-    /// A value with hashes in place of all texts and numbers. Field names and booleans are not
-    /// secret.
-    fn value(&self, out: &mut JsonText, value: &Value) {
+    /// Writes a value. Unless it `is_plain`, its texts and numbers are hashed. A private key always is.
+    fn value(&self, out: &mut JsonText, value: &Value, is_plain: bool) {
         match value {
-            Value::String(text) => self.text(out, text),
-            Value::Number(number) if !self.config.log_raw => self.hashed(out, &number.to_string()),
-            Value::Array(items) => out.items(items.iter(), |out, item| self.value(out, item)),
-            Value::Object(map) => out.braces(|out| self.fields(out, map, &[])),
-            other => out.value(other),
+            Value::String(text) if text.is_empty() || (is_plain && !has_private_key(text)) => {
+                out.string(text)
+            }
+            Value::String(text) => self.hashed(out, text),
+            Value::Number(number) if !is_plain => self.hashed(out, &number.to_string()),
+            Value::Array(items) => out.items(items.iter(), |out, item| self.value(out, item, is_plain)),
+            Value::Object(map) => out.braces(|out| self.fields(out, map, &|_| is_plain)),
+            other => out.display(other),
         }
     }
 
-    /// Fields with hashed values, except for those in `unhashed`.
-    fn fields(&self, out: &mut JsonText, map: &Map<String, Value>, unhashed: &[String]) {
+    fn fields(&self, out: &mut JsonText, map: &Map<String, Value>, is_plain: IsPlain<'_>) {
         for (name, value) in map {
-            out.escaped_name(name);
-            if unhashed.contains(name) { out.value(value) } else { self.value(out, value) }
+            self.field_name(out, name);
+            self.value(out, value, is_plain(name));
+        }
+    }
+
+    /// Writes the name of a field. Names are not secret, but a key can be pasted in the place of one.
+    fn field_name(&self, out: &mut JsonText, name: &str) {
+        if has_private_key(name) { out.escaped_name(&self.salt.hash(name)) } else { out.escaped_name(name) }
+    }
+
+    /// Returns which fields are not hashed, because of `log_raw` or this `setting` of the mount.
+    fn plain_fields(
+        &self,
+        context: &AuditContext,
+        request: &Request,
+        setting: &str,
+    ) -> impl Fn(&str) -> bool {
+        let tuned = context.mount(request).and_then(|mount| mount.name_lists.get(setting));
+        move |name| {
+            (self.config.log_raw || tuned.into_iter().flatten().any(|tuned| tuned == name))
+                && !(context.is_secret_field)(&context.mounts, request.path.as_str(), name)
         }
     }
 
@@ -406,19 +421,17 @@ impl EntryFormatter<'_> {
 
     /// The fields of a request, or one hash of all of them if they would make the entry long.
     fn request_data(&self, out: &mut JsonText, context: &AuditContext, request: &Request) {
-        let unhashed =
-            context.mount(request).and_then(|mount| mount.name_lists.get("audit_non_hmac_request_keys"));
-        let unhashed = unhashed.map_or(&[][..], Vec::as_slice);
+        let is_plain = self.plain_fields(context, request, "audit_non_hmac_request_keys");
         let (log_raw, mut fields) = (self.config.log_raw, request.data.iter());
         let fits = if context.token.is_some() {
             let mut limit = DATA_WITH_TOKEN;
             log_raw || fields.all(|(name, value)| limit.take_field(name, value, false))
         } else {
             let mut limit = DATA_WITHOUT_TOKEN;
-            fields.all(|(name, value)| limit.take_field(name, value, log_raw || unhashed.contains(name)))
+            fields.all(|(name, value)| limit.take_field(name, value, is_plain(name)))
         };
         if fits {
-            out.braces(|out| self.fields(out, &request.data, unhashed));
+            out.braces(|out| self.fields(out, &request.data, &is_plain));
         } else {
             self.hashed(out, SecretString::new(map_to_text(&request.data)).expose());
         }
@@ -458,14 +471,14 @@ impl EntryFormatter<'_> {
         let error = result.as_ref().err().filter(|error| **error != ApiError::NotFound);
         let mut out = self.entry("response", context, error, auth, &shared.request);
         let mount = context.mount(request);
-        let unhashed = mount.and_then(|mount| mount.name_lists.get("audit_non_hmac_response_keys"));
+        let is_plain = self.plain_fields(context, request, "audit_non_hmac_response_keys");
         out.object("response", |out| {
             if let Some(token) = &token {
                 out.name("auth");
                 out.0.push_str(token);
             }
             if let Ok(body) = result {
-                self.response(out, context, body, unhashed.map_or(&[][..], Vec::as_slice));
+                self.response(out, context, body, &is_plain);
             }
             if let Some(error) = error {
                 out.object("data", |out| {
@@ -505,22 +518,28 @@ impl EntryFormatter<'_> {
         out
     }
 
-    fn response(&self, out: &mut JsonText, context: &AuditContext, body: &ResponseBody, unhashed: &[String]) {
+    fn response(
+        &self,
+        out: &mut JsonText,
+        context: &AuditContext,
+        body: &ResponseBody,
+        is_plain: IsPlain<'_>,
+    ) {
         match body {
             ResponseBody::Logical(logical) | ResponseBody::NotFound(logical) => {
-                self.logical(out, context, logical, unhashed)
+                self.logical(out, context, logical, is_plain)
             }
             ResponseBody::KvVersion(secret) => {
                 let mut data = text_to_map(secret.text.expose()).unwrap_or_default();
                 out.object("data", |out| {
-                    out.object("data", |out| self.fields(out, &data, unhashed));
-                    out.object("metadata", |out| self.fields(out, &secret.metadata, unhashed));
+                    out.object("data", |out| self.fields(out, &data, is_plain));
+                    out.object("metadata", |out| self.fields(out, &secret.metadata, is_plain));
                 });
                 json::wipe(&mut data.values_mut());
             }
             ResponseBody::Redirect { .. } => {
                 out.name("redirect");
-                out.value(&Value::Bool(true));
+                out.display(true);
             }
             ResponseBody::Http(response) => {
                 out.object("data", |out| out.number("http_status_code", response.status.into()));
@@ -534,16 +553,15 @@ impl EntryFormatter<'_> {
         }
     }
 
-    fn logical(&self, out: &mut JsonText, context: &AuditContext, logical: &Logical, unhashed: &[String]) {
+    fn logical(&self, out: &mut JsonText, context: &AuditContext, logical: &Logical, is_plain: IsPlain<'_>) {
         if let Some(data) = &logical.data {
             out.object("data", |out| {
                 for (name, value) in data {
-                    out.escaped_name(name);
+                    self.field_name(out, name);
                     match value {
                         Value::Array(list) if self.elides(name) => out.display(list.len()),
                         Value::Object(list) if self.elides(name) => out.display(list.len()),
-                        value if unhashed.contains(name) => out.value(value),
-                        value => self.value(out, value),
+                        value => self.value(out, value, is_plain(name)),
                     }
                 }
             });

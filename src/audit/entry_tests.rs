@@ -139,3 +139,38 @@ async fn entries_have_the_fields_of_vault() {
         assert_eq!(entry.pointer(pointer).unwrap_or(&Value::Null), &expected, "{pointer} in {entry}");
     }
 }
+
+#[tokio::test]
+async fn no_setting_reveals_a_private_key() {
+    let names = "certificate,private_key,keys,backup,url,pem,serial_number";
+    let tuned = json!({ "audit_non_hmac_response_keys": names, "audit_non_hmac_request_keys": names });
+    let ca = |format| json!({ "common_name": "a", "key_type": "ec", "format": format });
+    let pem = "-----BEGIN EC PRIVATE KEY-----\nAAAA\n-----END EC PRIVATE KEY-----";
+    let totp = json!({ "generate": true, "issuer": "a", "account_name": "b" });
+    for log_raw in [false, true] {
+        let audited = AuditedNode::start(log_raw).await;
+        for engine in ["pki", "transit", "totp", "kv"] {
+            let mount = json!({ "type": engine, "config": tuned });
+            audited.node.write(&format!("sys/mounts/{engine}"), &mount.to_string()).await.unwrap();
+        }
+        let key = r#"{"type":"ed25519","exportable":true,"allow_plaintext_backup":true}"#;
+        audited.node.write("transit/keys/k", key).await.unwrap();
+        let (read, write) = (Operation::Read, Operation::Update);
+        for (operation, path, body, field, is_hashed) in [
+            (write, "pki/root/generate/exported", ca("pem_bundle"), "/response/data/certificate", true),
+            (write, "pki/root/generate/exported", ca("pem"), "/response/data/certificate", false),
+            (write, "pki/root/generate/exported", ca("der"), "/response/data/private_key", true),
+            (read, "transit/export/signing-key/k", json!({}), "/response/data/keys/1", true),
+            (read, "transit/keys/k", json!({}), "/response/data/keys/1/public_key", false),
+            (read, "transit/backup/k", json!({}), "/response/data/backup", true),
+            (write, "totp/keys/k", totp.clone(), "/response/data/url", true),
+            (write, "kv/a", json!({ "pem": [pem], pem: 1 }), "/request/data/pem/0", true),
+            (read, "kv/a", json!({}), "/response/data/pem/0", true),
+        ] {
+            let entry = audited.entries(sent(ROOT, operation, path, &body)).await.remove(1);
+            let value = entry.pointer(field).and_then(Value::as_str).unwrap_or_else(|| panic!("{entry}"));
+            assert_eq!(value.starts_with("hmac-sha256:"), is_hashed, "{path} {field}");
+            assert!(!entry.to_string().contains("PRIVATE KEY"), "{path}");
+        }
+    }
+}

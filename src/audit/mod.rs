@@ -100,6 +100,8 @@ pub struct AuditContext {
     pub identity_policies: Vec<String>,
     /// The mount table that the request sees.
     pub mounts: Arc<MountTable>,
+    /// Whether the engine at a path has declared the field with this name as secret.
+    pub is_secret_field: fn(&MountTable, &str, &str) -> bool,
     /// The enabled devices and the recorded headers.
     pub table: Arc<AuditTable>,
     /// Index of the newest log entry that the request sees.

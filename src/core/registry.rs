@@ -16,7 +16,7 @@ use crate::{
     },
     framework::{Access, AuthMethod, Engine, EngineRoute, help, route},
     logical::{ApiError, Operation, record::upgrade_needed},
-    state::{MountEntry, MountTable},
+    state::{MountEntry, MountTable, Transaction},
 };
 
 /// All secrets engines.
@@ -98,6 +98,32 @@ pub fn find_route(mount: &MountEntry, path: &str, operation: Operation) -> Optio
 /// Whether a request to `path` below a mount is a login.
 pub fn is_login(mount: &MountEntry, path: &str, operation: Operation) -> bool {
     find_route(mount, path, operation).is_some_and(|route| route.access == Access::Login)
+}
+
+/// Returns what an operator must know about the mounts after a restore or a recovery.
+pub fn restore_warnings(table: &MountTable, txn: &Transaction) -> Vec<String> {
+    let warning = |mount: &MountEntry| {
+        let holdings = &engine(mount)?.description().holdings;
+        // Every vault has the built-in mounts, so they are named only if they have keys.
+        let is_empty = |folder: &&[&str]| txn.count(mount.id, folder) == Ok(0);
+        if BUILT_IN.contains(&mount.engine.as_str()) && holdings.keys?.records.iter().all(is_empty) {
+            return None;
+        }
+        Some(format!("{}: {}", mount.path, holdings.restore_warning()?))
+    };
+    table.mounts.iter().filter_map(warning).collect()
+}
+
+/// Whether the engine at a path has declared a field of its requests and responses as secret.
+pub fn is_secret_field(table: &MountTable, path: &str, name: &str) -> bool {
+    // A wrapped response can come from any path of any engine.
+    if matches!(path, "sys/wrapping/unwrap" | "cubbyhole/response") {
+        let mut all = ENGINES.iter().copied().chain(AUTH_METHODS.iter().map(|method| *method as &dyn Engine));
+        return name == "response"
+            || all.any(|engine| engine.description().holdings.is_secret_field(None, name));
+    }
+    let Some((mount, below)) = table.route(path) else { return false };
+    engine(mount).is_some_and(|engine| engine.description().holdings.is_secret_field(Some(below), name))
 }
 
 /// Returns the text of `path-help` for `path` below a mount.

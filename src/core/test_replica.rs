@@ -132,6 +132,8 @@ pub struct TestReplica {
     pub shortage: Mutex<Option<DiskShortage>>,
     pub feature_level: Mutex<u32>,
     pub cut_off: Mutex<Option<CutOff>>,
+    /// The name of a standby site that confirms nothing.
+    pub lagging_site: Mutex<Option<String>>,
 }
 
 impl TestReplica {
@@ -145,6 +147,7 @@ impl TestReplica {
             leader: Mutex::default(),
             shortage: Mutex::default(),
             feature_level: Mutex::new(FEATURE_LEVEL),
+            lagging_site: Mutex::default(),
             cut_off: Mutex::default(),
         })
     }
@@ -238,6 +241,10 @@ impl Consensus for TestReplica {
 
     fn cluster_time_ms(&self) -> u64 {
         self.shared.log.lock().now_ms
+    }
+
+    fn wait_for_standby_site(&self) -> BoxFuture<'_, Result<(), String>> {
+        Box::pin(std::future::ready(self.lagging_site.lock().clone().map_or(Ok(()), Err)))
     }
 
     fn feature_level(&self) -> u32 {

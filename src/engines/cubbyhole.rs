@@ -5,7 +5,7 @@ use std::sync::LazyLock;
 
 use super::kv_v1;
 use crate::{
-    framework::{Access, Description, Engine, EngineRequest, MountView, reads, route, writes},
+    framework::{Access, Description, Engine, EngineRequest, Holdings, MountView, reads, route, writes},
     logical::{
         ApiError, HandlerResult,
         Operation::{Delete, List, Read, Update},
@@ -23,6 +23,7 @@ static DESCRIPTION: LazyLock<Description> = LazyLock::new(|| Description {
     name: "cubbyhole",
     type_name: "cubbyhole",
     feature_level: 4,
+    holdings: Holdings::NONE,
     help: "The cubbyhole holds secrets of one token. They end with the token, and no other token sees them.",
     routes: vec![
         route("*", &[Read, List], Access::Token, reads(handle)),

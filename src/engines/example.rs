@@ -7,7 +7,7 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 
 use crate::{
-    framework::{Access, Description, Engine, EngineRequest, MountView, reads, route, writes},
+    framework::{Access, Description, Engine, EngineRequest, Holdings, MountView, reads, route, writes},
     logical::{
         ApiError, HandlerResult,
         Operation::{Read, Update},
@@ -27,6 +27,7 @@ static DESCRIPTION: LazyLock<Description> = LazyLock::new(|| Description {
     name: "invitations",
     type_name: "invitations",
     feature_level: 4,
+    holdings: Holdings { secret_fields: &["code"], ..Holdings::NONE },
     help: "Invitation codes that expire.",
     routes: vec![
         // A GET that writes. It runs on the leader.

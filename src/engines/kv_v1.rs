@@ -7,8 +7,8 @@ use serde_json::{Map, Value};
 use crate::{
     barrier::RecordType,
     framework::{
-        Access, Description, Engine, EngineRequest, MountView, list_response, reads, route, to_json_bytes,
-        writes,
+        Access, Description, Engine, EngineRequest, Holdings, MountView, list_response, reads, route,
+        to_json_bytes, writes,
     },
     logical::{
         ApiError, HandlerResult, Logical,
@@ -29,6 +29,7 @@ static DESCRIPTION: LazyLock<Description> = LazyLock::new(|| Description {
     name: "kv-v1",
     type_name: "kv",
     feature_level: 4,
+    holdings: Holdings::NONE,
     help: "Key/value store without versions. A path holds an object, and a write replaces it.\n\
            The field ttl or lease is the time in which clients should read a secret again.",
     routes: vec![

@@ -8,7 +8,8 @@ use totp_rs::{Secret, Totp};
 
 use crate::{
     framework::{
-        Access, Description, Engine, EngineRequest, MountView, NamedRecord, Omitted, reads, route, writes,
+        Access, Description, Effects, Engine, EngineRequest, Holdings, Keys, MountView, NamedRecord, Omitted,
+        reads, route, writes,
     },
     identity::{TotpSettings, barcode},
     logical::{
@@ -31,10 +32,21 @@ const MAX_NAME_BYTES: usize = 190;
 /// The secrets engine `totp`.
 pub struct TotpEngine;
 
+const HOLDINGS: Holdings = Holdings {
+    keys: Some(Keys {
+        records: &[Key::FOLDER],
+        warning: "Keys that are newer than the restored data are lost, and deleted keys work again. Enrol \
+                  or delete them again.",
+    }),
+    effects: Effects::None,
+    secret_fields: &["key", "url", "barcode"],
+};
+
 static DESCRIPTION: LazyLock<Description> = LazyLock::new(|| Description {
     name: "totp",
     type_name: "totp",
     feature_level: 5,
+    holdings: HOLDINGS,
     help: "Generates and checks time-based one-time codes.",
     routes: vec![
         route("keys", &[List], Access::Token, reads(Key::list)),
@@ -122,7 +134,6 @@ fn write(request: &EngineRequest<'_>, mut fields: KeyFields, view: &mut MountVie
     };
     let (mount, name) = (request.mount.path.clone(), request.param("name").to_owned());
     key.save(&name, view)?;
-    view.mark_new_key();
     view.after_commit(move || tracing::info!(mount, name, "stored a TOTP key"));
     Ok(response)
 }
@@ -147,7 +158,7 @@ fn check_code(request: &EngineRequest<'_>, fields: CodeFields, view: &mut MountV
     if let Some(step) = step {
         require(!view.is_before_recovery(key.period.0.saturating_mul(step * 1_000))?, ALREADY_USED)?;
         key.used.push((code.to_owned().into(), key.period.0.saturating_mul(step + 2)));
-        key.save(request.param("name"), view)?;
+        view.put_with_same_keys(&[Key::FOLDER[0], request.param("name")], &key)?;
         view.after_commit(|| metrics::counter!("keystead_totp_codes_accepted_total").increment(1));
     }
     Ok(ResponseBody::data(json::object([("valid", step.is_some().into())])))

@@ -4,7 +4,7 @@ use percent_encoding::percent_decode_str;
 use serde::Serialize;
 use serde_json::{Map, Value};
 
-use super::{EngineRoute, MountView, dispatch, route};
+use super::{EngineRoute, Holdings, MountView, dispatch, route};
 use crate::{
     config::LockoutConfig,
     lease::secret::{LeaseTerms, SecretLease},
@@ -31,6 +31,8 @@ pub struct Description {
     pub feature_level: u32,
     /// First paragraph of `path-help`.
     pub help: &'static str,
+    /// Its keys, its effects on other systems, and its secret fields.
+    pub holdings: Holdings,
     /// The paths below a mount. The first one that matches a request handles it.
     pub routes: Vec<EngineRoute>,
 }
@@ -108,11 +110,6 @@ pub trait Engine: Sync {
     /// second part of its name behind the text, as in `the key payments`.
     fn destructive_tasks(&self) -> &'static [(&'static str, &'static str)] {
         &[]
-    }
-
-    /// What an operator must know after a snapshot restore or a recovery, for each mount.
-    fn restore_warning(&self) -> Option<&'static str> {
-        None
     }
 
     /// Returns gauges about the records of a mount. The leader asks every few seconds.

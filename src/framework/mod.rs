@@ -8,6 +8,7 @@ mod auth_method;
 mod call_budget;
 mod engine;
 pub mod help;
+mod holdings;
 pub mod hsm;
 mod http_client;
 pub mod jws;
@@ -28,6 +29,7 @@ pub use self::{
     auth_method::{AuthMethod, Login, login_response, renew_groups},
     call_budget::CallBudget,
     engine::{Description, Engine, EngineRequest, FindDenial, list_response, to_json_bytes},
+    holdings::{Effects, Holdings, Keys},
     http_client::{HttpClient, HttpError},
     login_log::LoginLog,
     named_record::NamedRecord,

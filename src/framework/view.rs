@@ -4,7 +4,7 @@ use std::{borrow::Cow, sync::Arc};
 
 use keystead_storage::Child;
 
-use super::EngineRequest;
+use super::{Engine, EngineRequest, Holdings};
 use crate::{
     barrier::{MountId, RecordType},
     identity::Store,
@@ -34,19 +34,20 @@ pub struct MountView<'a> {
     /// For the cubbyhole: the name of the folder of the client's token.
     owner: Option<String>,
     hsms: Option<&'a KeyHsms>,
+    holdings: &'static Holdings,
 }
 
 impl<'a> MountView<'a> {
     /// Creates the view of a mount.
     pub fn new(mount: &'a MountEntry, unsealed: &'a Unsealed, txn: &'a mut Transaction) -> Self {
         let root = mount.kv_upgrade.map_or(mount.id, |upgrade| upgrade.records);
-        Self { txn, unsealed, mount, root, owner: None, hsms: None }
+        Self { txn, unsealed, mount, root, owner: None, hsms: None, holdings: &Holdings::NONE }
     }
 
-    /// Lets the engine use the HSMs of this node.
+    /// Applies the declarations of the engine, and lets it use the HSMs of this node.
     #[must_use]
-    pub fn with_hsms(self, hsms: &'a KeyHsms) -> Self {
-        Self { hsms: Some(hsms), ..self }
+    pub fn for_engine(self, engine: &dyn Engine, hsms: &'a KeyHsms) -> Self {
+        Self { hsms: Some(hsms), holdings: &engine.description().holdings, ..self }
     }
 
     /// Returns the HSM with this name in the configuration of this node.
@@ -104,9 +105,11 @@ impl<'a> MountView<'a> {
     ///
     /// It is for walks through many records. They may be from different points in time.
     pub fn without_dependency<T>(&mut self, read: impl FnOnce(&mut MountView) -> T) -> T {
-        let Self { unsealed, mount, root, hsms, .. } = *self;
+        let Self { unsealed, mount, root, hsms, holdings, .. } = *self;
         let owner = self.owner.clone();
-        self.txn.without_dependency(|txn| read(&mut MountView { txn, unsealed, mount, root, owner, hsms }))
+        self.txn.without_dependency(|txn| {
+            read(&mut MountView { txn, unsealed, mount, root, owner, hsms, holdings })
+        })
     }
 
     /// Returns the cluster time of the latest snapshot restore or recovery. 0 if there was none.
@@ -151,6 +154,14 @@ impl<'a> MountView<'a> {
         self.put_bytes(path, T::KIND, record.to_bytes(self.txn.feature_level())?)
     }
 
+    /// Like [`put`](Self::put), for a record whose [keys](Holdings::keys) have not changed.
+    ///
+    /// The response does not wait for the standby site.
+    pub fn put_with_same_keys<T: Record>(&mut self, path: &[&str], record: &T) -> Result<(), ApiError> {
+        let bytes = record.to_bytes(self.txn.feature_level())?;
+        self.txn.put(self.root, &full_path(&self.owner, path), T::KIND, bytes)
+    }
+
     /// Reads a value that is not a [`Record`], such as JSON text.
     pub fn get_bytes(&mut self, path: &[&str], kind: RecordType) -> Result<Option<SecretBytes>, ApiError> {
         self.txn.get(self.root, &full_path(&self.owner, path), kind)
@@ -158,6 +169,7 @@ impl<'a> MountView<'a> {
 
     /// Writes a value that is not a [`Record`], such as JSON text.
     pub fn put_bytes(&mut self, path: &[&str], kind: RecordType, bytes: SecretBytes) -> Result<(), ApiError> {
+        self.txn.has_new_key |= self.holdings.is_key(path);
         self.txn.put(self.root, &full_path(&self.owner, path), kind, bytes)
     }
 
@@ -248,9 +260,11 @@ impl<'a> MountView<'a> {
         if self.txn.is_prepared(self.root) {
             return Ok(());
         }
-        let Self { unsealed, mount, root, hsms, .. } = *self;
+        let Self { unsealed, mount, root, hsms, holdings, .. } = *self;
         let owner = self.owner.clone();
-        Err(self.txn.prepare(root, |txn| start(&mut MountView { txn, unsealed, mount, root, owner, hsms })))
+        Err(self
+            .txn
+            .prepare(root, |txn| start(&mut MountView { txn, unsealed, mount, root, owner, hsms, holdings })))
     }
 
     /// Returns the result of the slow work. Fails if there is none of the type `T`.
@@ -302,11 +316,6 @@ impl<'a> MountView<'a> {
         self.txn.after_commit(report);
     }
 
-    /// Marks a request that stores a new key. Its response waits briefly until the standby site has the key.
-    pub fn mark_new_key(&mut self) {
-        self.txn.has_new_key = true;
-    }
-
     /// Marks the request or task as a deletion, which is possible while a disk is almost full.
     pub fn mark_delete(&mut self) {
         self.txn.mark_delete();
@@ -315,9 +324,12 @@ impl<'a> MountView<'a> {
     /// For a KV mount that was upgraded to version 2: the view of its version 1 secrets, and the time
     /// of the upgrade in milliseconds.
     pub fn before_kv_upgrade(&mut self) -> Option<(MountView<'_>, u64)> {
-        let Self { unsealed, mount, hsms, .. } = *self;
+        let Self { unsealed, mount, hsms, holdings, .. } = *self;
         let upgraded_ms = mount.kv_upgrade?.upgraded_ms;
-        Some((MountView { txn: self.txn, unsealed, mount, root: mount.id, owner: None, hsms }, upgraded_ms))
+        Some((
+            MountView { txn: self.txn, unsealed, mount, root: mount.id, owner: None, hsms, holdings },
+            upgraded_ms,
+        ))
     }
 }
 

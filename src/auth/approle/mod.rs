@@ -14,8 +14,8 @@ use serde::Deserialize;
 use self::{role::Role, secret_id::SecretId};
 use crate::{
     framework::{
-        Access, AuthMethod, Description, Engine, EngineRequest, Login, LoginLog, MountView, NamedRecord,
-        lockout::FailedLogins, login_response, reads, route, writes,
+        Access, AuthMethod, Description, Engine, EngineRequest, Holdings, Login, LoginLog, MountView,
+        NamedRecord, lockout::FailedLogins, login_response, reads, route, writes,
     },
     logical::{
         ApiError, HandlerResult,
@@ -38,6 +38,7 @@ static DESCRIPTION: LazyLock<Description> = LazyLock::new(|| Description {
     name: "approle",
     type_name: "approle",
     feature_level: 4,
+    holdings: Holdings { secret_fields: &["secret_id"], ..Holdings::NONE },
     help: "Machines log in with the ID of a role and a secret ID.",
     routes: vec![
         route("login", &[Update], Access::Login, writes(login)),

@@ -27,8 +27,8 @@ use x509_parser::prelude::{CertificateRevocationList, FromDer, X509Certificate};
 use self::role::{Role, common_name, extension_texts};
 use crate::{
     framework::{
-        Access, AuthMethod, Description, Engine, EngineRequest, Login, LoginLog, MountView, NamedRecord,
-        login_response, reads, route, writes,
+        Access, AuthMethod, Description, Engine, EngineRequest, Holdings, Login, LoginLog, MountView,
+        NamedRecord, login_response, reads, route, writes,
     },
     logical::{
         ApiError, HandlerResult,
@@ -51,6 +51,7 @@ static DESCRIPTION: LazyLock<Description> = LazyLock::new(|| Description {
     name: "cert",
     type_name: "cert",
     feature_level: 4,
+    holdings: Holdings::NONE,
     help: "Clients log in with a TLS client certificate.",
     routes: vec![
         route("login", &[Update], Access::Login, writes(login)),

@@ -30,8 +30,8 @@ use self::{
 };
 use crate::{
     framework::{
-        Access, AuthMethod, Description, Engine, EngineRequest, Login, LoginLog, MountView, NamedRecord,
-        Omitted, login_response, reads, route, writes,
+        Access, AuthMethod, Description, Engine, EngineRequest, Holdings, Login, LoginLog, MountView,
+        NamedRecord, Omitted, login_response, reads, route, writes,
     },
     logical::{
         ApiError, HandlerResult,
@@ -59,6 +59,7 @@ fn describe(name: &'static str) -> Description {
         name,
         type_name: name,
         feature_level: 4,
+        holdings: Holdings::NONE,
         help: "Workloads log in with a JSON Web Token, and people at an OpenID Connect provider.",
         routes: vec![
             route("login", &[Update], Access::Login, writes(login)),

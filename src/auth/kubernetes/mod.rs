@@ -26,8 +26,8 @@ use self::{
 use super::jwt;
 use crate::{
     framework::{
-        Access, AuthMethod, Description, Engine, EngineRequest, Login, LoginLog, MountView, NamedRecord,
-        Omitted, login_response, reads, route, writes,
+        Access, AuthMethod, Description, Engine, EngineRequest, Holdings, Login, LoginLog, MountView,
+        NamedRecord, Omitted, login_response, reads, route, writes,
     },
     logical::{
         ApiError, HandlerResult,
@@ -54,6 +54,7 @@ static DESCRIPTION: LazyLock<Description> = LazyLock::new(|| Description {
     name: "kubernetes",
     type_name: "kubernetes",
     feature_level: 4,
+    holdings: Holdings::NONE,
     help: "Pods log in with the token of their Kubernetes service account.",
     routes: vec![
         route("login", &[Update], Access::Login, writes(login)).prepare(ask_api_server),

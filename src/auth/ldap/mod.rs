@@ -26,7 +26,8 @@ use self::{
 };
 use crate::{
     framework::{
-        Access, AuthMethod, Description, Engine, EngineRequest, Login, LoginLog, MountView, TokenParams,
+        Access, AuthMethod, Description, Effects, Engine, EngineRequest, Holdings, Keys, Login, LoginLog,
+        MountView, TokenParams,
         lockout::{self, FailedLogins},
         login_response, reads, renew_groups, route, writes,
     },
@@ -57,6 +58,16 @@ const PASSWORD_SLACK_MS: u64 = 3_600_000;
 /// The auth method ldap.
 pub struct Ldap;
 
+const HOLDINGS: Holdings = Holdings {
+    keys: Some(Keys {
+        records: &[&config::PATH],
+        warning: "If the password of binddn was rotated after the restored data, it is lost. Set a new \
+                  one in the directory, and write it to the configuration.",
+    }),
+    effects: Effects::OnKeys,
+    secret_fields: &["bindpass", "client_tls_key"],
+};
+
 static DESCRIPTION: LazyLock<Description> = LazyLock::new(|| {
     let mut routes = vec![
         route("login/{username}", &[Update], Access::Login, writes(login)),
@@ -66,7 +77,7 @@ static DESCRIPTION: LazyLock<Description> = LazyLock::new(|| {
     ];
     routes.extend(mappings::routes());
     let help = "People log in with the username and password of an LDAP directory.";
-    Description { name: "ldap", type_name: "ldap", feature_level: 4, help, routes }
+    Description { name: "ldap", type_name: "ldap", feature_level: 4, holdings: HOLDINGS, help, routes }
 });
 
 #[derive(Default, Deserialize, JsonSchema)]

@@ -15,8 +15,8 @@ use serde_json::{Map, Value};
 
 use crate::{
     framework::{
-        Access, AuthMethod, Description, Engine, EngineRequest, Login, LoginLog, MountView, NamedRecord,
-        TokenFields, TokenParams,
+        Access, AuthMethod, Description, Engine, EngineRequest, Holdings, Login, LoginLog, MountView,
+        NamedRecord, TokenFields, TokenParams,
         lockout::{self, FailedLogins},
         login_response, reads, route, writes,
     },
@@ -42,6 +42,7 @@ static DESCRIPTION: LazyLock<Description> = LazyLock::new(|| Description {
     name: "userpass",
     type_name: "userpass",
     feature_level: 4,
+    holdings: Holdings::NONE,
     help: "People log in with a username and a password.",
     routes: vec![
         route("login/{username}", &[Update], Access::Login, writes(login)).prepare(check_password),

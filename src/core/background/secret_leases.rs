@@ -81,7 +81,7 @@ impl Core {
         }
         engine.revoke_lease(
             &lease,
-            &mut MountView::new(mount, unsealed, txn).with_hsms(&self.settings.key_hsms),
+            &mut MountView::new(mount, unsealed, txn).for_engine(engine, &self.settings.key_hsms),
         )?;
         lease.finish(txn)?;
         let engine = mount.engine.clone();

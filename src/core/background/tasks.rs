@@ -18,7 +18,7 @@ use tokio::sync::Semaphore;
 use super::{Progress, catch_panic, into_entry, report};
 use crate::{
     barrier::MountId,
-    core::{Core, registry},
+    core::{Core, pipeline::leader::lagging_standby_site, registry},
     framework::MountView,
     lease::secret::{self, SecretLease},
     logical::ApiError,
@@ -176,14 +176,19 @@ impl Core {
                 [secret::TASK, key] => self.run_lease_task(key, engine, mount, &unsealed, &mut txn),
                 _ => engine.run_task(
                     &name,
-                    &mut MountView::new(mount, &unsealed, &mut txn).with_hsms(&self.settings.key_hsms),
+                    &mut MountView::new(mount, &unsealed, &mut txn)
+                        .for_engine(engine, &self.settings.key_hsms),
                 ),
             };
             if txn.is_first_step() {
                 // The task stays due until its last step, also for the next leader.
                 task.schedule(mount.id, &mut txn)?;
                 let call = txn.take_call();
+                let has_new_key = txn.has_new_key;
                 let committed = self.commit_task(&*replica, txn).await?;
+                if has_new_key && committed == Some(Progress::More) {
+                    lagging_standby_site(&*replica).await;
+                }
                 drop((unsealed, replica));
                 match (committed, call) {
                     (Some(Progress::Done), _) => return Ok(Progress::Done),

@@ -42,7 +42,7 @@ pub(in crate::core) fn run_engine(call: &Call<'_>, _: AnyFields, txn: &mut Trans
     engine_request.acl = call.caller.acl();
     engine_request.api_addr = &core.settings.api_addr;
     engine_request.lockout = core.settings.user_lockouts.of(&mount.engine);
-    let mut view = MountView::for_request(&engine_request, txn).with_hsms(&core.settings.key_hsms);
+    let mut view = MountView::for_request(&engine_request, txn).for_engine(engine, &core.settings.key_hsms);
     engine.handle(&engine_request, &mut view)
 }
 

@@ -186,6 +186,10 @@ async fn run_transaction(
                     // Slow work must not keep locks, or the keys of a sealed node.
                     ticket.release();
                     drop(unsealed);
+                    if has_new_key {
+                        // A new password reaches the standby site before another system gets it.
+                        lagging_standby_site(replica).await;
+                    }
                     let result = work.run(&request.client_address).await;
                     if !replica.leadership().borrow().is_self {
                         return Ok(LeaderOutcome::NotLeader);
@@ -216,14 +220,20 @@ async fn run_transaction(
 /// A client can repeat a write that was lost with the active site, but cannot get a lost key back.
 async fn confirm_new_key(outcome: LeaderOutcome, replica: &dyn Consensus) -> LeaderOutcome {
     let LeaderOutcome::Answered(Ok(mut body)) = outcome else { return outcome };
-    if let Err(site) = replica.wait_for_standby_site().await {
-        tracing::warn!(site, "the standby site has not confirmed a new key");
+    if let Some(site) = lagging_standby_site(replica).await {
         body = body.with_warnings(vec![format!(
             "The standby site {site} has not confirmed this key. Until it has caught up, the loss of the active \
              site also loses the key. See `keystead operator raft site list`."
         )]);
     }
     LeaderOutcome::Answered(Ok(body))
+}
+
+/// Waits briefly until the standby site has a new key. Logs and returns its name if it has not.
+pub(in crate::core) async fn lagging_standby_site(replica: &dyn Consensus) -> Option<String> {
+    let site = replica.wait_for_standby_site().await.err()?;
+    tracing::warn!(site, "the standby site has not confirmed a new key");
+    Some(site)
 }
 
 /// Does the slow work of a request. `None` if it had to wait for a lock, so the request must run again first.

@@ -16,7 +16,7 @@ mod credentials;
 pub(super) mod engine_requests;
 mod forward;
 pub(super) mod in_flight;
-mod leader;
+pub(super) mod leader;
 pub(super) mod record_locks;
 pub(super) mod request_metrics;
 pub(crate) mod rights;

@@ -11,7 +11,7 @@ use crate::{
         pipeline::RequestContext,
         test_replica::{TestNode, cluster, logical, request},
     },
-    framework::{Access, Description, Engine, EngineRequest, MountView, reads, route},
+    framework::{Access, Description, Engine, EngineRequest, Holdings, MountView, reads, route},
     logical::{
         ApiError,
         Operation::{self, Read, Update},
@@ -29,6 +29,7 @@ static DESCRIPTION: LazyLock<Description> = LazyLock::new(|| Description {
     name: "keys",
     type_name: "keys",
     feature_level: 4,
+    holdings: Holdings::NONE,
     help: "",
     routes: vec![
         route("use/{name}", &[Read, Update], Access::Token, reads(use_key)).exists(exists),

@@ -4,6 +4,7 @@ mod access;
 mod canonical;
 pub mod engine_routes;
 mod fuzz;
+mod holdings;
 mod identity;
 mod kv;
 mod ldap;

@@ -18,7 +18,7 @@ use crate::{
         node::Node,
         test_replica::{Fault, TestNode, cluster, leader},
     },
-    framework::{Description, Engine, MountView},
+    framework::{Description, Engine, Holdings, MountView},
     logical::{
         ApiError, Operation,
         record::{
@@ -54,6 +54,7 @@ impl Engine for TaskEngine {
             name: "tasks",
             type_name: "tasks",
             feature_level: FEATURE_LEVEL + 1,
+            holdings: Holdings::NONE,
             help: "",
             routes: Vec::new(),
         };

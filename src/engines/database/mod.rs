@@ -18,8 +18,8 @@ pub use self::connection::PLUGINS;
 use self::{connection::Connection, roles::Role};
 use crate::{
     framework::{
-        Access::Token, Description, Engine, LeaseTerms, MountView, NamedRecord, SecretLease, reads, route,
-        writes,
+        Access::Token, Description, Effects, Engine, Holdings, Keys, LeaseTerms, MountView, NamedRecord,
+        SecretLease, reads, route, writes,
     },
     logical::{
         ApiError,
@@ -29,6 +29,16 @@ use crate::{
 
 /// The secrets engine `database`.
 pub struct Database;
+
+const HOLDINGS: Holdings = Holdings {
+    keys: Some(Keys {
+        records: &[&[rotation::ACCOUNTS]],
+        warning: "The passwords of connections and static roles may have been rotated since this state; \
+                  set or rotate them again.",
+    }),
+    effects: Effects::OnLeases("Database users that were created since then have no lease; drop them."),
+    secret_fields: &["password", "private_key", "tls_certificate_key"],
+};
 
 static DESCRIPTION: LazyLock<Description> = LazyLock::new(|| {
     let mut routes = vec![
@@ -49,6 +59,7 @@ static DESCRIPTION: LazyLock<Description> = LazyLock::new(|| {
         name: "database",
         type_name: "database",
         feature_level: 5,
+        holdings: HOLDINGS,
         help: "Creates users that expire, and rotates passwords, in PostgreSQL, MySQL and MariaDB.",
         routes,
     }
@@ -81,13 +92,6 @@ impl Engine for Database {
 
     fn gauges(&self, view: &mut MountView) -> Result<Vec<(metrics::Key, f64)>, ApiError> {
         rotation::gauges(view)
-    }
-
-    fn restore_warning(&self) -> Option<&'static str> {
-        Some(
-            "passwords of connections and static roles may have been rotated since this state; set or rotate \
-             them again. Database users that were created since then have no lease; drop them.",
-        )
     }
 }
 

@@ -16,7 +16,8 @@ use serde_json::{Map, Value, json};
 
 use crate::{
     framework::{
-        self, Access, Also, Description, Engine, EngineRequest, EngineRoute, MountView, reads, route, writes,
+        self, Access, Also, Description, Effects, Engine, EngineRequest, EngineRoute, Holdings, Keys,
+        MountView, reads, route, writes,
     },
     identity::{Kind, MAX_ALIAS_BYTES, Store},
     logical::{
@@ -39,10 +40,21 @@ const MAX_VALUE_BYTES: usize = 512;
 /// The engine `identity`.
 pub struct IdentityEngine;
 
+const HOLDINGS: Holdings = Holdings {
+    keys: Some(Keys {
+        records: &[oidc::KEY_FOLDER],
+        warning: "Signing keys that are newer than the restored data are lost, so their identity tokens \
+                  cannot be verified. Clients must request new ones.",
+    }),
+    effects: Effects::None,
+    secret_fields: &["mfa/url", "mfa/barcode", "oidc/token"],
+};
+
 static DESCRIPTION: LazyLock<Description> = LazyLock::new(|| Description {
     name: "identity",
     type_name: "identity",
     feature_level: 4,
+    holdings: HOLDINGS,
     help: "Entities and groups. An entity is a person or workload, with an alias for each of its accounts.",
     routes: [
         mfa::routes(),

@@ -15,8 +15,8 @@ use self::{
 };
 use crate::{
     framework::{
-        Access, Description, Engine, EngineRequest, MountView, dispatch, list_response, reads, route,
-        to_json_bytes, writes,
+        Access, Description, Engine, EngineRequest, Holdings, MountView, dispatch, list_response, reads,
+        route, to_json_bytes, writes,
     },
     logical::{
         ApiError, HandlerResult, KvVersion, Logical,
@@ -43,6 +43,7 @@ static DESCRIPTION: LazyLock<Description> = LazyLock::new(|| Description {
     name: "kv-v2",
     type_name: "kv",
     feature_level: 4,
+    holdings: Holdings::NONE,
     help: "Key/value store with versions. A write adds a version. Old versions can be read, deleted, undeleted and destroyed.",
     routes: vec![
         route("config", &[Read], Access::Token, reads(read_config)),

@@ -35,17 +35,32 @@ pub mod x509;
 use std::sync::LazyLock;
 
 use crate::{
-    framework::{Description, Engine, EngineRequest, FindDenial, MountView, SecretLease, dispatch, hsm},
+    framework::{
+        Description, Effects, Engine, EngineRequest, FindDenial, Holdings, Keys, MountView, SecretLease,
+        dispatch, hsm,
+    },
     logical::{ApiError, HandlerResult},
 };
 
 /// The secrets engine `pki`.
 pub struct Pki;
 
+const HOLDINGS: Holdings = Holdings {
+    keys: Some(Keys {
+        records: &[&[ca::KEY_FOLDER]],
+        warning: "Revocations that are newer than the restored data are lost, so those certificates are \
+                  valid again. Revoke them again; the server logs have their serial numbers. Newer keys \
+                  of CAs are lost, too.",
+    }),
+    effects: Effects::OnKeys,
+    secret_fields: &["private_key", "key"],
+};
+
 static DESCRIPTION: LazyLock<Description> = LazyLock::new(|| Description {
     name: "pki",
     type_name: "pki",
     feature_level: 5,
+    holdings: HOLDINGS,
     help: "A certificate authority. It issues X.509 certificates within the limits of roles, and revokes them.",
     routes: [
         issuing::routes(),
@@ -82,10 +97,6 @@ impl Engine for Pki {
 
     fn revoke_lease(&self, lease: &SecretLease, view: &mut MountView) -> Result<(), ApiError> {
         revocation::revoke_lease(lease, view)
-    }
-
-    fn restore_warning(&self) -> Option<&'static str> {
-        Some(revocation::RESTORE_WARNING)
     }
 
     fn gauges(&self, view: &mut MountView) -> Result<Vec<(metrics::Key, f64)>, ApiError> {

@@ -18,7 +18,7 @@ use crate::{
     state::{Cacheable, CpuQueue},
 };
 
-const PATH: &[&str] = &["ca"];
+pub const PATH: &[&str] = &["ca"];
 /// The message of the error 400 for a mount without a CA. Terraform recognizes it.
 pub const NO_CA: &str = "keys haven't been configured yet";
 
@@ -80,7 +80,6 @@ pub fn write(request: &EngineRequest<'_>, fields: CaFields, view: &mut MountView
     })?;
     let (ca, mount) = (view.prepared::<StoredCa>()?, request.mount.path.clone());
     view.put(PATH, &ca)?;
-    view.mark_new_key();
     view.after_commit(move || tracing::info!(mount, "stored the key of an SSH CA"));
     Ok(ResponseBody::data(object([("public_key", ca.public_key.into())])))
 }

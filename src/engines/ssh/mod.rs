@@ -16,8 +16,8 @@ use self::role::Role;
 use crate::{
     framework::{
         Access::{Public, Token},
-        Description, Engine, EngineRequest, MountView, NamedRecord, Omitted, SecretLease, reads, route,
-        writes,
+        Description, Effects, Engine, EngineRequest, Holdings, Keys, MountView, NamedRecord, Omitted,
+        SecretLease, reads, route, writes,
     },
     logical::{
         ApiError, HandlerResult,
@@ -33,10 +33,21 @@ use crate::{
 /// The secrets engine `ssh`.
 pub struct Ssh;
 
+const HOLDINGS: Holdings = Holdings {
+    keys: Some(Keys {
+        records: &[ca::PATH],
+        warning: "A CA key that is newer than the restored data is lost. Check that your hosts trust the \
+                  public key that the mount has now.",
+    }),
+    effects: Effects::None,
+    secret_fields: &["private_key", "creds/key"],
+};
+
 static DESCRIPTION: LazyLock<Description> = LazyLock::new(|| Description {
     name: "ssh",
     type_name: "ssh",
     feature_level: 5,
+    holdings: HOLDINGS,
     help: "Signs SSH certificates for users and hosts, and issues one-time passwords.",
     routes: vec![
         route("sign/{role}", &[Update], Token, reads(certificates::sign)),

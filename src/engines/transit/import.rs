@@ -23,7 +23,7 @@ use crate::{
 };
 
 /// The record of the RSA key for which clients wrap the keys that they import.
-const WRAPPING_KEY: &[&str] = &["wrapping-key"];
+pub const WRAPPING_KEY: &[&str] = &["wrapping-key"];
 
 record!(StoredVersion);
 

@@ -24,8 +24,8 @@ use keystead_keys::{Error, SLOW_STACK_BYTES};
 use super::tools;
 use crate::{
     framework::{
-        Access, Also, Description, Engine, EngineRequest, EngineRoute, MountView, OwnName, dispatch, hsm,
-        reads, route, writes,
+        Access, Also, Description, Effects, Engine, EngineRequest, EngineRoute, Holdings, Keys, MountView,
+        OwnName, dispatch, hsm, reads, route, writes,
     },
     logical::{
         ApiError, HandlerResult, KeyErrorCode,
@@ -48,10 +48,22 @@ const CONFIGURES: Also = Also::NeedsIfWildcard(Capability::Update, "keys/{name}/
 /// The secrets engine `transit`.
 pub struct Transit;
 
+const HOLDINGS: Holdings = Holdings {
+    keys: Some(Keys {
+        records: &[&[store::VERSIONS], import::WRAPPING_KEY],
+        warning: "Keys and key versions that are newer than the restored data are lost, and their \
+                  ciphertexts cannot be decrypted. The next rotation uses the same version number for \
+                  another key.",
+    }),
+    effects: Effects::OnKeys,
+    secret_fields: &["export/keys", "backup", "datakey/plaintext", "datakey/key_pairs"],
+};
+
 static DESCRIPTION: LazyLock<Description> = LazyLock::new(|| Description {
     name: "transit",
     type_name: "transit",
     feature_level: 4,
+    holdings: HOLDINGS,
     help: "Encrypts, decrypts, signs and verifies data with keys that stay in the vault. It stores no data.",
     routes: routes_of_a_key()
         .into_iter()
@@ -134,13 +146,6 @@ impl Engine for Transit {
     fn handle(&self, request: &EngineRequest<'_>, view: &mut MountView) -> HandlerResult {
         hsm::destroy_unless_stored(view)?;
         dispatch(&DESCRIPTION.routes, request, view)
-    }
-
-    fn restore_warning(&self) -> Option<&'static str> {
-        Some(
-            "Keys and key versions that are newer than the restored data are lost, and their ciphertexts cannot \
-             be decrypted. The next rotation uses the same version number for another key.",
-        )
     }
 
     fn destructive_tasks(&self) -> &'static [(&'static str, &'static str)] {

@@ -29,7 +29,8 @@ use crate::{
 /// The folder of the keys.
 pub const KEYS: &str = "key";
 const ALIASES: &str = "alias";
-const VERSIONS: &str = "versions";
+/// The folder of the key material.
+pub const VERSIONS: &str = "versions";
 
 /// The task that rotates a key automatically.
 pub const ROTATE: &str = "rotate";
@@ -136,7 +137,6 @@ pub fn put_versions(
     versions: impl IntoIterator<Item = (u32, StoredVersion)>,
     view: &mut MountView,
 ) -> Result<(), ApiError> {
-    view.mark_new_key();
     let id = format_id(&key.id);
     let mut pages = BTreeMap::<String, StoredPage>::new();
     for (number, version) in versions {

@@ -142,6 +142,7 @@ impl UncheckedCall<'_> {
             granting_policies,
             identity_policies,
             mounts,
+            is_secret_field: crate::core::registry::is_secret_field,
             table,
             log_index,
         };

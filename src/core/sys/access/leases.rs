@@ -164,7 +164,7 @@ fn renew(
     else {
         return Err(ApiError::invalid("lease is not renewable"));
     };
-    let view = &mut MountView::new(mount, unsealed, txn).with_hsms(&core.settings.key_hsms);
+    let view = &mut MountView::new(mount, unsealed, txn).for_engine(engine, &core.settings.key_hsms);
     (lease.terms, lease.renewed_ms) = (engine.renewal_terms(&lease, view)?, Some(view.now_ms()));
     let increment_s = fields.increment.map_or(0, |increment| increment.0);
     let response = lease.extend(increment_s, mount.lease_limits(core.lease_limits()), view.now_ms())?;

@@ -18,11 +18,7 @@ pub(in crate::core) fn routes() -> Vec<Route> {
 
 fn read(_: &Call<'_>, _: NoFields, txn: &mut Transaction) -> HandlerResult {
     let recovery: Recovery = txn.load(&Recovery::PATH)?.ok_or(ApiError::NotFound)?;
-    let table = MountTable::load(txn)?;
-    let warnings = table.mounts.iter().filter_map(|mount| {
-        let warning = registry::engine(mount)?.restore_warning()?;
-        Some(format!("{}: {warning}", mount.path))
-    });
+    let warnings = registry::restore_warnings(&MountTable::load(txn)?, txn);
     let data = json::object([
         ("last_index", recovery.last.1.into()),
         ("last_term", recovery.last.0.into()),
@@ -31,5 +27,5 @@ fn read(_: &Call<'_>, _: NoFields, txn: &mut Transaction) -> HandlerResult {
         ("recovery_time", rfc3339(recovery.at_ms).into()),
         ("revoked_all_tokens", recovery.revoked_tokens.into()),
     ]);
-    Ok(ResponseBody::data(data).with_warnings(warnings.collect()))
+    Ok(ResponseBody::data(data).with_warnings(warnings))
 }

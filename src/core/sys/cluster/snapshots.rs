@@ -11,6 +11,7 @@ use crate::{
         pipeline::{
             Access, NodeCall, RequestContext, Route, Upload, UseLimit, effect, on_node, route, routes,
         },
+        registry,
         sys::deletions,
     },
     logical::{
@@ -116,15 +117,11 @@ impl Core {
         }
         // Engines may have work after a restore.
         crate::state::tasks::wake();
-        let table =
-            self.mounts.table(&unsealed.barrier, &mut Transaction::begin(&unsealed.barrier, &*replica));
-        for mount in table.iter().flat_map(|table| &table.mounts) {
-            if let Some(warning) =
-                crate::core::registry::engine(mount).and_then(|engine| engine.restore_warning())
-            {
-                tracing::warn!(mount = mount.path, warning, "a restored mount needs attention");
-                warnings.push(format!("{}: {warning}", mount.path));
-            }
+        let mut txn = Transaction::begin(&unsealed.barrier, &*replica);
+        let table = self.mounts.table(&unsealed.barrier, &mut txn);
+        for warning in table.iter().flat_map(|table| registry::restore_warnings(table, &txn)) {
+            tracing::warn!(warning, "a restored mount needs attention");
+            warnings.push(warning);
         }
         warnings
     }

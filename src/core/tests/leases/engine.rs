@@ -11,8 +11,8 @@ use parking_lot::Mutex;
 
 use crate::{
     framework::{
-        Access, Description, Engine, EngineRequest, LeaseTerms, MountView, SecretLease, leases::CallError,
-        route, writes,
+        Access, Description, Effects, Engine, EngineRequest, Holdings, LeaseTerms, MountView, SecretLease,
+        leases::CallError, route, writes,
     },
     logical::{
         ApiError, HandlerResult,
@@ -93,6 +93,7 @@ static DESCRIPTION: LazyLock<Description> = LazyLock::new(|| Description {
     name: "users",
     type_name: "users",
     feature_level: 5,
+    holdings: Holdings { effects: Effects::OnLeases("Newer users have no lease."), ..Holdings::NONE },
     help: "Users that expire.",
     routes: vec![
         route("config/{server}", &[Update], Access::Token, writes(configure)),

@@ -13,7 +13,8 @@ use crate::{
 pub const TASK: &str = "rotate";
 /// Folder with an empty record for each account whose rotation fails.
 pub const FAILING: &str = "failing-rotation";
-const FOLDER: &str = "account";
+/// Folder of the accounts.
+pub const FOLDER: &str = "account";
 /// Delays after consecutive failures, in seconds. The last one repeats.
 const RETRY_S: [u64; 5] = [5, 5, 10, 20, 60];
 

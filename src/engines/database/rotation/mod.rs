@@ -11,7 +11,10 @@ mod static_roles;
 
 use metrics::{Key, Label};
 
-pub use self::root::{config_deleted, config_written};
+pub use self::{
+    account::FOLDER as ACCOUNTS,
+    root::{config_deleted, config_written},
+};
 use self::{
     account::{Account, Owner},
     static_roles::StaticRole,

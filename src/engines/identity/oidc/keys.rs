@@ -226,7 +226,6 @@ fn generate<const N: usize>(
         Ok(if is_new { work.exclusive() } else { work })
     })?;
     let versions: Vec<StoredVersion> = view.prepared()?;
-    view.mark_new_key();
     versions.try_into().map_err(|_| ApiError::Busy("the key has changed; try again".into()))
 }
 

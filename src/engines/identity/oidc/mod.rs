@@ -31,6 +31,8 @@ use crate::{
 };
 
 const OIDC: &str = "oidc";
+/// The folder of the signing keys.
+pub const KEY_FOLDER: &[&str] = &[OIDC, keys::KEYS];
 const CONFIG: [&str; 2] = [OIDC, "config"];
 
 /// The paths of Vault's OIDC provider, which is not supported.

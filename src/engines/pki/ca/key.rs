@@ -15,7 +15,8 @@ use crate::{
     state::{Cacheable, CpuQueue, Preparation},
 };
 
-const FOLDER: &str = "key";
+/// The folder of the keys.
+pub const FOLDER: &str = "key";
 
 #[derive(Encode, Decode)]
 pub struct StoredKey {
@@ -90,7 +91,6 @@ impl Key {
                 catalog.default_key.clone_from(&id);
             }
         })?;
-        view.mark_new_key();
         view.after_commit(move || tracing::info!(mount, id, label, "a CA key was added"));
         Ok((key, true))
     }

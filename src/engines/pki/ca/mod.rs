@@ -17,6 +17,7 @@ pub use self::{
     catalog::Catalog,
     denials::{check_denials, find_denial},
     issuer::{Issuer, LeafNotAfter, StoredIssuer},
+    key::FOLDER as KEY_FOLDER,
 };
 use crate::{
     framework::{

@@ -40,10 +40,6 @@ use crate::{
     state::tasks,
 };
 
-/// What an operator is told after a snapshot restore or a recovery.
-pub const RESTORE_WARNING: &str = "Revocations that are newer than the restored data are lost, so those certificates \
-    are valid again. Revoke them again; the server logs have their serial numbers.";
-
 /// The folder of the revocations.
 const REVOKED: &str = "revoked";
 

@@ -103,7 +103,8 @@ pub fn run(invocation: &mut Invocation<'_, '_>, flags: &RestoreFlags) -> Outcome
         ));
         // The mounts of the snapshot are not known here.
         invocation.ui.error_plain(
-            "If the snapshot has a pki mount, later revocations of certificates are lost. Repeat them.",
+            "Keys, rotated passwords and revocations of certificates that are newer than the snapshot are lost. After \
+             the restore, the log of the node names each mount that needs your attention.",
         );
     }
     if replaces_state {
