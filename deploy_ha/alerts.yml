@@ -65,6 +65,10 @@ groups:
         expr: max by (mount) (keystead_database_failing_rotations) > 0
         for: 5m
         annotations: { summary: "Passwords of {{ $labels.mount }} are not rotated. For the reasons, search the log for: the rotation of a database password failed" }
+      - alert: ExternalChangesDisabled
+        expr: max(keystead_external_changes_disabled) == 1
+        for: 5m
+        annotations: { summary: "The vault revokes no database users, rotates no passwords and saves no snapshots. If no other copy of it is in use, run: keystead write sys/config/external-changes enabled=true" }
       - alert: DiskAlmostFull
         expr: keystead_node_disk_low == 1
         annotations: { summary: "Free space on {{ $labels.instance }}, or enlarge its disk." }

@@ -225,3 +225,15 @@ tests:
         alertname: NoBackupSchedule
         exp_alerts:
           - exp_annotations: { summary: "The cluster saves no snapshots. Run: setup-ha.sh schedule-backups" }
+
+  # A restored vault whose external changes are enabled after ten minutes.
+  - interval: 1m
+    input_series:
+      - { series: 'keystead_external_changes_disabled{instance="a"}', values: 1x10 0x5 }
+    alert_rule_test:
+      - { eval_time: 4m, alertname: ExternalChangesDisabled }
+      - eval_time: 6m
+        alertname: ExternalChangesDisabled
+        exp_alerts:
+          - exp_annotations: { summary: "The vault revokes no database users, rotates no passwords and saves no snapshots. If no other copy of it is in use, run: keystead write sys/config/external-changes enabled=true" }
+      - { eval_time: 12m, alertname: ExternalChangesDisabled }

@@ -321,6 +321,8 @@ pub struct RestoreRequest {
     pub force: bool,
     /// Whether to revoke all tokens of the restored vault.
     pub revoke_tokens: bool,
+    /// Whether the restored vault is a copy for practice, which must not change other systems.
+    pub practice: bool,
     /// The root key of the snapshot, if it is not the current one.
     pub root: Option<RootKey>,
 }

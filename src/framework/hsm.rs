@@ -55,6 +55,9 @@ pub fn generate(
     view: &mut MountView,
     first_use: impl FnOnce(&StoredVersion) -> Result<Vec<u8>, ApiError> + Send + 'static,
 ) -> Result<(StoredVersion, Vec<u8>), ApiError> {
+    if view.try_prepared::<Generated>().is_none() {
+        view.begin_external_change()?;
+    }
     let now_ms = view.now_ms();
     // The work depends on no record. So it is never repeated, which would leave a key in the HSM.
     view.unbind_all();
@@ -79,7 +82,7 @@ pub fn generate(
 /// Otherwise [`generate`] cancels it in the same transaction.
 pub fn destroy_unless_stored(view: &mut MountView) -> Result<(), ApiError> {
     if let Some(Generated(version, _)) = view.try_prepared() {
-        destroy_later([&version], view)?;
+        schedule_destruction(&Vec::from_iter(version.hsm_object()), view)?;
         view.keep_writes();
     }
     Ok(())
@@ -91,6 +94,13 @@ pub fn destroy_later<'v>(
     view: &mut MountView,
 ) -> Result<(), ApiError> {
     let objects: Vec<_> = versions.into_iter().filter_map(StoredVersion::hsm_object).collect();
+    if !objects.is_empty() {
+        view.begin_external_change()?;
+    }
+    schedule_destruction(&objects, view)
+}
+
+fn schedule_destruction(objects: &[(&str, impl AsRef<[u8]>)], view: &mut MountView) -> Result<(), ApiError> {
     let Some(&(name, _)) = objects.first() else { return Ok(()) };
     let ids: Vec<_> = objects.iter().map(|(_, id)| hex::encode(id)).collect();
     let task: Vec<_> = [DESTROY, name].into_iter().chain(ids.iter().map(String::as_str)).collect();
@@ -99,6 +109,7 @@ pub fn destroy_later<'v>(
 
 /// Runs the task [`DESTROY`].
 pub fn destroy(name: &str, ids: &[&str], view: &mut MountView) -> Result<(), ApiError> {
+    view.begin_external_change()?;
     view.mark_delete();
     let ids = ids.iter().map(hex::decode).collect::<Result<Vec<_>, _>>();
     let ids = ids.map_err(|error| ApiError::internal("destroying keys in an HSM", &error))?;

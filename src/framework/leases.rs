@@ -69,6 +69,7 @@ impl MountView<'_> {
         if let Some(response) = self.complete_lease(request) {
             return response;
         }
+        self.begin_external_change()?;
         let mut lease = self.new_lease(request, terms, secret)?;
         lease.extend(0, request.limits, self.now_ms())?;
         lease.unsettled_until_ms = self.now_ms() + SETTLE_MS;
@@ -83,6 +84,14 @@ impl MountView<'_> {
     /// A handler that calls it first stores the result even if its role was deleted meanwhile.
     pub fn complete_lease(&mut self, request: &EngineRequest<'_>) -> Option<HandlerResult> {
         self.try_prepared().map(|creation| self.complete(request, creation))
+    }
+
+    /// Checks that the secret of a lease may be renewed or revoked now, unless that is done already.
+    pub fn begin_lease_change(&mut self, lease: &SecretLease) -> Result<(), ApiError> {
+        if lease.terms.server.is_empty() || self.txn.is_prepared(self.mount.id) {
+            return Ok(());
+        }
+        self.begin_external_change()
     }
 
     /// Whether a lease with this server may have a record that `matches`. It reads all leases of the mount.

@@ -4,7 +4,7 @@ use std::{borrow::Cow, sync::Arc};
 
 use keystead_storage::Child;
 
-use super::{Engine, EngineRequest, Holdings};
+use super::{Effects, Engine, EngineRequest, Holdings};
 use crate::{
     barrier::{MountId, RecordType},
     identity::Store,
@@ -13,7 +13,7 @@ use crate::{
     seal::{KeyHsm, KeyHsms},
     secret::{SecretBytes, SecretString},
     state::{
-        Cacheable, ListEntry, MountEntry, MountTable, Preparation, Transaction,
+        Cacheable, ListEntry, MountEntry, MountTable, Preparation, Transaction, external_changes,
         tasks::{Task, TaskId},
     },
     token::{CUBBYHOLE, Unsealed, token_hash},
@@ -277,6 +277,17 @@ impl<'a> MountView<'a> {
         self.txn.prepared(self.root)
     }
 
+    /// Checks that the vault may change another system now. Pass its error on: a task then waits.
+    ///
+    /// Call it before the [slow work](Self::prepare) that makes the change. Leases with a server,
+    /// [`commit_and_call`](Self::commit_and_call) and the functions for HSMs call it themselves.
+    pub fn begin_external_change(&mut self) -> Result<(), ApiError> {
+        if self.holdings.effects == Effects::None {
+            return Err(ApiError::internal("changing another system", &"the engine declares no effects"));
+        }
+        external_changes::check(self.txn)
+    }
+
     /// Sends a `reads` request to the leader, before it does costly work for a write.
     pub fn require_leader(&self) -> Result<(), ApiError> {
         if self.txn.is_local_read { Err(ApiError::LeaderOnly) } else { Ok(()) }
@@ -306,7 +317,10 @@ impl<'a> MountView<'a> {
         &mut self,
         call: impl Future<Output = T> + Send + 'static,
     ) -> ApiError {
-        self.txn.commit_and_call(self.root, Preparation::new(async { Ok(call.await) }))
+        match self.begin_external_change() {
+            Ok(()) => self.txn.commit_and_call(self.root, Preparation::new(async { Ok(call.await) })),
+            Err(refusal) => refusal,
+        }
     }
 
     /// Counts or logs a change once it is committed. A handler itself may run several times.

@@ -340,8 +340,14 @@ async fn keyring_maintenance_waits_for_a_restore() {
     while let Some(piece) = pieces.recv().await {
         file.write_all(&piece.unwrap()).unwrap();
     }
-    let request =
-        RestoreRequest { archive, inspection: None, force: false, revoke_tokens: false, root: None };
+    let request = RestoreRequest {
+        archive,
+        inspection: None,
+        force: false,
+        revoke_tokens: false,
+        practice: false,
+        root: None,
+    };
     let mut put_off = 0;
     let rotating = async {
         loop {

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use super::rebuild::{RetryJoinPeer, ask_peers};
 use super::{CommandError, refuse_root};
 use crate::config::{self, ServerConfig, StorageConfig};
-use crate::{logical::uuid, state::records::read_vault_id};
+use crate::{logical::uuid, state::external_changes::CopyMarker, state::records::read_vault_id};
 
 const REPORT_FORMAT: u32 = 1;
 const MAX_REPORT_BYTES: u64 = 1 << 20;
@@ -232,6 +232,9 @@ impl Survivor {
         mode: RecoveryMode,
         revoke_tokens: bool,
     ) -> Result<(Recovered, RecoveryNote), CommandError> {
+        if mode == RecoveryMode::Copy {
+            CopyMarker::of_recovery(&self.dir).set(true)?;
+        }
         Ok(recovery::recover(&self.dir, mode, revoke_tokens)?)
     }
 }

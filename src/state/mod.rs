@@ -3,6 +3,7 @@
 
 mod blocking;
 mod cpu_work;
+pub mod external_changes;
 mod fair_queue;
 mod mount_moves;
 mod mounts;

@@ -28,6 +28,8 @@ use crate::{
 pub(super) const TASKS: &str = "/tasks";
 const DUE: &str = "/due";
 const QUEUES: &str = "queues";
+/// The start of the name of a queue that runs only while external changes are enabled, and of its folder.
+const EXTERNAL: &str = "external:";
 /// The folders of the index are named by the time in seconds, shifted right by these bits.
 const SHIFTS: [u32; 3] = [18, 9, 0];
 /// Waiting period after a restore for a destructive task that had none: 30 days, in milliseconds.
@@ -167,10 +169,21 @@ impl Task {
         self.due_s <= now_ms / 1_000
     }
 
+    /// Moves the task to a queue that is not searched while external changes are disabled.
+    pub fn wait_for_external_changes(&mut self) {
+        let queue = self.queue.get_or_insert_default();
+        if !is_external(queue) {
+            queue.insert_str(0, EXTERNAL);
+        }
+    }
+
     fn with_index_path<T>(&self, id: &TaskId, work: impl FnOnce(&[&str]) -> T) -> T {
         let [a, b, c] = SHIFTS.map(|shift| (self.due_s >> shift).to_string());
         match &self.queue {
-            Some(queue) => work(&[DUE, QUEUES, &TaskId::of(&[queue]).0, &a, &b, &c, &id.0]),
+            Some(queue) => {
+                let prefix = if is_external(queue) { EXTERNAL } else { "" };
+                work(&[DUE, QUEUES, &format!("{prefix}{}", TaskId::of(&[queue]).0), &a, &b, &c, &id.0])
+            }
             None => work(&[DUE, &a, &b, &c, &id.0]),
         }
     }
@@ -202,6 +215,11 @@ pub fn queues(mount: MountId, txn: &Transaction) -> Result<Vec<String>, ApiError
             return Ok(found);
         }
     }
+}
+
+/// Whether the tasks of one of the [`queues`] wait while external changes are disabled.
+pub fn is_external(queue: &str) -> bool {
+    queue.starts_with(EXTERNAL)
 }
 
 /// Returns the oldest due tasks of a queue, or those without one. The transaction does not depend on them.

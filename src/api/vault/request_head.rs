@@ -79,6 +79,7 @@ pub(super) fn parse_head(
     if is_upload(&request) {
         let is_on = |name: &str| fields.get(name).and_then(Value::as_str).and_then(parse_bool) == Some(true);
         (context.revoke_tokens, context.names_deletions) = (is_on("revoke_tokens"), is_on("name_deletions"));
+        context.practice = is_on("practice");
         let root = text(headers, SNAPSHOT_ROOT_HEADER);
         context.snapshot_root = root.map(|root| SecretString::new(root.to_owned()));
     }

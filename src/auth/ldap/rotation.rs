@@ -30,6 +30,7 @@ pub fn rotate_root(request: &EngineRequest<'_>, _: NoFields, view: &mut MountVie
     if !config.has_account() {
         return Err(ApiError::invalid("auth is not using authenticated search, no root to rotate"));
     }
+    view.begin_external_change()?;
     if config.pending_bindpass.is_none() {
         let random = Zeroizing::new(random_array::<48>());
         config.pending_bindpass = Some(SecretString::new(URL_SAFE_NO_PAD.encode(random.as_slice())));

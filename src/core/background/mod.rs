@@ -15,9 +15,10 @@ use keystead_raft::{Consensus, ProposeError, ProposeOutcome};
 use keystead_storage::{Check, RequestId, Txn, Write};
 
 pub(super) use self::{secret_leases::LeaseReview, tasks::RunningTasks};
-use super::Core;
+use super::{Core, registry};
 use crate::{
     barrier::MountId,
+    framework::Effects,
     lease::{LeaseCleanup, secret},
     logical::{ApiError, Response, ResponseBody, new_request_id},
     quota::Recount,
@@ -63,8 +64,10 @@ impl Core {
         let is_urgent = self.open().and_then(|(unsealed, replica)| {
             let mut txn = Transaction::begin(&unsealed.barrier, &*replica);
             let table = self.mounts.table(&unsealed.barrier, &mut txn)?;
-            let has_database = table.mounts.iter().any(|mount| mount.engine == "database");
-            Ok(has_database || txn.count(MountId::VAULT, &[secret::ALL])? > 0)
+            let mut engines = table.mounts.iter().filter_map(registry::engine);
+            let has_accounts =
+                engines.any(|engine| matches!(engine.description().holdings.effects, Effects::OnLeases(_)));
+            Ok(has_accounts || txn.count(MountId::VAULT, &[secret::ALL])? > 0)
         });
         Duration::from_secs(if is_urgent == Ok(true) { 1 } else { 5 })
     }

@@ -79,10 +79,9 @@ impl Core {
             lease.end(txn)?;
             return Err(txn.commit_and_run_again());
         }
-        engine.revoke_lease(
-            &lease,
-            &mut MountView::new(mount, unsealed, txn).for_engine(engine, &self.settings.key_hsms),
-        )?;
+        let mut view = MountView::new(mount, unsealed, txn).for_engine(engine, &self.settings.key_hsms);
+        view.begin_lease_change(&lease)?;
+        engine.revoke_lease(&lease, &mut view)?;
         lease.finish(txn)?;
         let engine = mount.engine.clone();
         txn.after_commit(move || {

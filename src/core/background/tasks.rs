@@ -23,7 +23,7 @@ use crate::{
     lease::secret::{self, SecretLease},
     logical::ApiError,
     state::{
-        Transaction,
+        Transaction, external_changes,
         tasks::{self, Task, TaskId},
     },
 };
@@ -125,10 +125,12 @@ impl Core {
             return Ok(Vec::new());
         }
         let mut txn = Transaction::begin(&unsealed.barrier, &*replica);
+        let may_change_others = external_changes::are_enabled(&mut txn)?;
         let mut due = Vec::new();
         for mount in &self.mounts.table(&unsealed.barrier, &mut txn)?.mounts {
             // An error is in the log, and must not stop the other mounts.
-            let names = tasks::queues(mount.id, &txn).unwrap_or_default();
+            let mut names = tasks::queues(mount.id, &txn).unwrap_or_default();
+            names.retain(|name| may_change_others || !tasks::is_external(name));
             for queue in names.into_iter().map(Some).chain([None]).map(|name| (mount.id, name)) {
                 let Some(turns) = self.running_tasks.free_turns(&queue) else { continue };
                 let ids = tasks::due(mount.id, queue.1.as_deref(), BATCH, &txn).unwrap_or_default();
@@ -239,6 +241,15 @@ impl Core {
         // A request may have cancelled the task meanwhile, or given it another time.
         let task = Task::take(mount.id, id, &mut txn)?.filter(|task| task.is_due(txn.now_ms()));
         let Some(mut task) = task else { return Ok(Progress::Done) };
+        if *error == external_changes::refusal() {
+            // The level of a recovered copy rises a moment after its start.
+            if external_changes::check_feature_level(txn.feature_level()).is_err() {
+                return Ok(Progress::Done);
+            }
+            task.wait_for_external_changes();
+            task.schedule(mount.id, &mut txn)?;
+            return Ok(self.commit_task(&*replica, txn).await?.unwrap_or(Progress::More));
+        }
         let mut name = task.name.join("/");
         if let [kind, key] = &task.name[..]
             && kind == secret::TASK

@@ -33,6 +33,8 @@ impl Core {
                 .map_or(0, |table| table.mounts.iter().filter(|mount| mount.is_auth() == is_auth).count());
             gauge!("vault_core_mount_table_num_entries", "type" => kind).set(number as f64);
         }
+        let is_disabled = txn.is_some() && self.are_external_changes_disabled();
+        gauge!("keystead_external_changes_disabled").set(u8::from(is_disabled));
         self.update_engine_gauges();
     }
 

@@ -29,6 +29,8 @@ pub struct RequestContext {
     pub upload: Option<Upload>,
     /// For a request that restores a snapshot: whether to revoke all tokens of the restored vault.
     pub revoke_tokens: bool,
+    /// For such a request: whether to disable external changes in the restored vault.
+    pub practice: bool,
     /// For such a request: whether the response names pending deletions. Vault's clients expect 204.
     pub names_deletions: bool,
     /// The root key of the uploaded snapshot, in base64.

@@ -18,7 +18,8 @@ use crate::{
         },
         catalog,
         cluster::{
-            cluster_tls_keys, members, nodes, reads_without_quorum, recovery, sites, snapshot_auto, snapshots,
+            cluster_tls_keys, external_changes, members, nodes, reads_without_quorum, recovery, sites,
+            snapshot_auto, snapshots,
         },
         deletions, health, info, mounts,
         seal::{break_glass, key_rotation, rekey, share_backup},
@@ -53,6 +54,7 @@ const MODULES: &[fn() -> Vec<Route>] = &[
     nodes::routes,
     policies::routes,
     quotas::routes,
+    external_changes::routes,
     reads_without_quorum::routes,
     recovery::routes,
     rekey::routes,

@@ -19,7 +19,7 @@ use crate::{
         fields::{integer, parse_bool},
         go_json,
     },
-    state::Transaction,
+    state::{Transaction, external_changes},
 };
 
 /// The endpoints about the health of a node.
@@ -75,7 +75,11 @@ impl Core {
                 "This node serves reads of some mounts without a quorum, for another {left}."
             ))
         });
-        let warnings: Vec<Warning> = facts.warnings.iter().cloned().chain(read_only).chain(audit).collect();
+        let copy = self
+            .are_external_changes_disabled()
+            .then(|| Warning::public(external_changes::WARNING.to_owned()));
+        let warnings: Vec<Warning> =
+            facts.warnings.iter().cloned().chain(read_only).chain(copy).chain(audit).collect();
         let has_details = warnings.iter().any(|warning| warning.text != warning.public);
         Warning::texts(&warnings, has_details && self.has_valid_token(request))
     }

@@ -48,6 +48,7 @@ pub fn create(request: &EngineRequest<'_>, _: NoFields, view: &mut MountView) ->
     if role.creation_statements.0.iter().all(String::is_empty) {
         return Err(failure("empty creation statements"));
     }
+    view.begin_external_change()?;
     let policy = role.credential_config.0.get("password_policy").unwrap_or(&pool.connection.password_policy);
     let password = credentials::password(policy, view)?;
     let user = User {

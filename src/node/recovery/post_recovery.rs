@@ -22,6 +22,7 @@ use crate::{
     node::{VaultKeys, VaultNode, sleep_while_running},
     state::{
         Transaction,
+        external_changes::{self, CopyMarker},
         records::{self, ClusterAuthority},
         restores::{self, Recovery},
         seal_vault_record,
@@ -64,7 +65,7 @@ impl VaultNode {
     }
 
     /// Stores the end of the old log, and thereby revokes all one-time credentials.
-    async fn record_recovery(&self, replica: &Replica, keys: &VaultKeys) -> Result<(), ApiError> {
+    async fn record_recovery(&self, replica: &Replica, keys: &VaultKeys, epoch: u64) -> Result<(), ApiError> {
         let note = RecoveryNote::load(&self.data_dir());
         let note = note.map_err(|e| ApiError::internal("reading the note of the recovery", &e))?;
         let RecoveryNote { last, last_ms, revoke_tokens } = note.unwrap_or_else(|| {
@@ -86,7 +87,13 @@ impl VaultNode {
             )?;
             writes.push(seal_vault_record(keys.barrier(), &REVOCATIONS_PATH, &all)?);
         }
+        // An older release writes no marker. But only its `-new-cluster` starts at the first epoch.
+        let marker = CopyMarker::of_recovery(&self.settings.dir);
+        if marker.is_set() || epoch == 1 {
+            writes.push(external_changes::disable(keys.barrier(), at_ms)?);
+        }
         commit(replica, Txn { writes, ..Txn::default() }).await?;
+        marker.set(false).map_err(|e| ApiError::internal("completing the recovery of a copy", &e))?;
         metrics::counter!("keystead_recoveries_total").increment(1);
         tracing::warn!(
             last_index = last.1,
@@ -107,7 +114,7 @@ impl VaultNode {
             ClusterAuthority::BuiltIn { ca, .. } if ca.cluster_id() == cluster_id => ca,
             _ => self.write_ca(replica, keys, &identity).await?,
         };
-        self.record_recovery(replica, keys).await?;
+        self.record_recovery(replica, keys, identity.epoch).await?;
         let key = identity.key().map_err(|e| failed("the node's key")(&e))?;
         let (node_id, raft_id) = (identity.node_id.clone(), identity.raft_id);
         let csr = key.csr_der(&node_id, raft_id).map_err(|e| failed("the certificate request")(&e))?;

@@ -36,7 +36,7 @@ use crate::{
     logical::{ApiError, new_request_id},
     seal::SealConfig,
     secret::random_array,
-    state::{open_any, record_key, records, restores, seal_vault_record},
+    state::{external_changes, open_any, record_key, records, restores, seal_vault_record},
     token,
 };
 
@@ -355,6 +355,12 @@ fn plan_in_place(
     let mut replace = vec![restores::of_vault(keys.barrier(), replica.cluster_time_ms())?];
     for path in share_backup::paths() {
         keep.push(record_key(keys.barrier(), MountId::VAULT, &path)?);
+    }
+    if other_key.is_some() || request.practice {
+        external_changes::check_feature_level(replica.feature_level())?;
+        replace.push(external_changes::disable(keys.barrier(), replica.cluster_time_ms())?);
+    } else {
+        keep.push(record_key(keys.barrier(), MountId::VAULT, &external_changes::PATH)?);
     }
     match &other_key {
         Some(key) => replace.push(key.seal(keys.barrier())?),

@@ -24,7 +24,10 @@ use crate::{
     },
     seal::SealConfig,
     secret::RootKey,
-    state::restores,
+    state::{
+        external_changes::{self, CopyMarker},
+        restores,
+    },
 };
 
 /// File name of the snapshot that waits for its unseal keys, in the directory `snapshots/`.
@@ -96,7 +99,7 @@ impl VaultNode {
             return Err(ApiError::invalid("Vault is already initialized"));
         }
         let config = self.inspect_stored(archive, request.inspection).await?;
-        self.keep_snapshot_file(archive)?;
+        self.keep_snapshot_file(archive, request.practice)?;
         tracing::info!(
             vault_id = %config.vault_id,
             root_generation = config.root_generation,
@@ -108,8 +111,11 @@ impl VaultNode {
     }
 
     /// Durably moves an uploaded archive to the path of the stored snapshot.
-    pub(super) fn keep_snapshot_file(&self, archive: &Path) -> Result<(), ApiError> {
-        std::fs::File::open(archive)
+    /// If it `is_copy`, its restore disables external changes.
+    pub(super) fn keep_snapshot_file(&self, archive: &Path, is_copy: bool) -> Result<(), ApiError> {
+        CopyMarker::of_restore(&self.settings.dir)
+            .set(is_copy)
+            .and_then(|()| std::fs::File::open(archive))
             .and_then(|file| file.sync_all())
             .and_then(|()| std::fs::rename(archive, self.stored_snapshot_path()))
             .and_then(|()| std::fs::File::open(self.settings.dir.snapshots_dir())?.sync_all())
@@ -210,6 +216,8 @@ impl VaultNode {
         let records = self.create_cluster("the restore", restored).await?;
         self.restore.stored_config.lock().take();
         drop(Upload::at(self.stored_snapshot_path()));
+        // A marker that stays has no effect, because the next snapshot replaces it.
+        drop(CopyMarker::of_restore(&self.settings.dir).set(false));
         metrics::counter!("keystead_backup_restored_total").increment(1);
         let seconds = began.elapsed().as_secs_f64();
         tracing::info!(
@@ -245,11 +253,15 @@ impl VaultNode {
         let name = ClusterName { id: cluster.name.id.clone(), name: cluster.name.name.clone() };
         let keys = Arc::new(VaultKeys::new(config, root, keyring, &name));
         let replica = self.start_cluster(keys.clone(), config, sealed_keyring, cluster, Vec::new()).await?;
+        let mut replace = vec![restores::of_vault(keys.barrier(), replica.cluster_time_ms())?];
+        if CopyMarker::of_restore(&self.settings.dir).is_set() {
+            replace.push(external_changes::disable(keys.barrier(), replica.cluster_time_ms())?);
+        }
         let plan = Plan {
             keep: cluster_records(&keys)?,
             intersect: Vec::new(),
             leave_out: Vec::new(),
-            replace: vec![restores::of_vault(keys.barrier(), replica.cluster_time_ms())?],
+            replace,
             checks: Vec::new(),
             reencrypt: None,
         };

@@ -112,7 +112,7 @@ impl VaultNode {
         config: SealConfig,
     ) -> Result<(), ApiError> {
         let _guard = self.lifecycle.lock().await;
-        self.keep_snapshot_file(archive)?;
+        self.keep_snapshot_file(archive, true)?;
         write_file_durably(&self.data_dir().join(REPLACING), b"", 0o600)
             .map_err(|e| ApiError::internal("storing a snapshot", &e))?;
         tracing::warn!(

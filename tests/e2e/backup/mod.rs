@@ -1,5 +1,6 @@
 //! Snapshots, their restore, and the recovery after the loss of the quorum. Read `snapshot` first.
 
+mod copies;
 mod deletions;
 mod fixtures;
 mod promotion;

@@ -28,13 +28,14 @@ const POLICIES: &str = "sys/policies/acl/";
 
 /// Endpoints that Vault lacks, with the capabilities that they need. `*` is any name. Those are left
 /// out that only show a status, or also need the right that Vault demands for the same effect.
-const NEW_ENDPOINTS: [(&str, &[Capability]); 12] = [
+const NEW_ENDPOINTS: [(&str, &[Capability]); 13] = [
     ("identity/import/entity", &[Update, Sudo]),
     ("identity/import/group", &[Update, Sudo]),
     ("sys/access-keys/*", &[Delete]),
     ("sys/audit-key/*", &[Read, Sudo]),
     ("sys/break-glass/enable/init", &[Update, Sudo]),
     ("sys/config/allow-list", &[Update, Sudo]),
+    ("sys/config/external-changes", &[Update, Sudo]),
     ("sys/config/reads-without-quorum", &[Update, Sudo]),
     ("sys/policies/explain", &[Update, Sudo]),
     ("sys/removed-mounts/*", &[Delete, Sudo]),

@@ -10,13 +10,14 @@ use tokio::time::{Instant, sleep};
 
 use crate::{
     barrier::MountId,
-    core::{Core, Progress, pipeline::Call},
+    core::{Core, Progress, pipeline::Call, registry},
+    framework::Effects,
     lease::{
         self,
         secret::{self, SecretLease},
     },
     logical::ApiError,
-    state::{MountEntry, Preparation, Transaction, blocking_if},
+    state::{MountEntry, Preparation, Transaction, blocking_if, external_changes},
 };
 
 /// Maximum time for which a request waits, in milliseconds. A preparation may take a little longer.
@@ -82,9 +83,14 @@ impl Awaited {
                 sleep(started.elapsed().clamp(PAUSE / 50, PAUSE)).await;
             }
             let (mut txn, before) = (begin_as_leader(core)?, waiting.len());
+            let may_call = external_changes::are_enabled(&mut txn)?;
+            let has_failed = |lease: &SecretLease| {
+                (!may_call && !lease.terms.server.is_empty())
+                    || lease.failure.as_ref().is_some_and(|failure| failure.at_ms >= since_ms)
+            };
             for key in waiting.drain(..before.min(MAX_READS)).collect::<Vec<_>>() {
-                match SecretLease::load(&key, &mut txn)?.map(|lease| lease.failure) {
-                    Some(Some(failure)) if failure.at_ms >= since_ms => failed.push(key),
+                match SecretLease::load(&key, &mut txn)? {
+                    Some(lease) if has_failed(&lease) => failed.push(key),
                     Some(_) => waiting.push_back(key),
                     None => {}
                 }
@@ -127,6 +133,7 @@ impl Outcome {
         for key in failed.iter() {
             let Some(lease) = txn.without_dependency(|txn| SecretLease::load(key, txn))? else { continue };
             let reason = match &lease.failure {
+                _ if !external_changes::are_enabled(txn)? => "external changes are disabled",
                 Some(failure) => failure.error.as_str(),
                 None if lease.unsettled_until_ms > txn.now_ms() => "its creation may still be running",
                 None => "its server does not answer",
@@ -174,6 +181,21 @@ impl Outcome {
     }
 }
 
+/// Fails if one of these mounts has its secrets in another system, and external changes are disabled.
+pub(super) fn check_may_revoke(
+    call: &Call<'_>,
+    mounts: &[MountId],
+    txn: &mut Transaction,
+) -> Result<(), ApiError> {
+    let table = call.core.mounts.table(&call.unsealed.barrier, txn)?;
+    let mut engines =
+        table.mounts.iter().filter(|mount| mounts.contains(&mount.id)).filter_map(registry::engine);
+    if engines.any(|engine| matches!(engine.description().holdings.effects, Effects::OnLeases(_))) {
+        external_changes::check(txn)?;
+    }
+    Ok(())
+}
+
 /// Revokes all secrets of a mount that is about to be disabled or moved. Call it before any write.
 ///
 /// # Errors
@@ -192,6 +214,7 @@ pub(in crate::core) fn empty_mount(
         outcome.check(txn)?;
         return Err(ApiError::Busy("the mount has new leases; try again".to_owned()));
     }
+    check_may_revoke(call, &[mount.id], txn)?;
     let prefix = mount.path.trim_end_matches('/');
     secret::set_closing(mount.id, Some(txn.now_ms() + MAX_WAIT_MS), txn)?;
     lease::revoke_below(prefix, txn)?;

@@ -6,7 +6,7 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::lease_revocation::{Awaited, Outcome};
+use super::lease_revocation::{Awaited, Outcome, check_may_revoke};
 use crate::{
     barrier::MountId,
     core::{
@@ -27,7 +27,7 @@ use crate::{
         time::rfc3339,
     },
     policy::Capability,
-    state::{Transaction, blocking_if},
+    state::{Transaction, blocking_if, external_changes},
     token::{self, TokenHash, TokenRecord},
 };
 
@@ -168,6 +168,7 @@ fn renew(
     (lease.terms, lease.renewed_ms) = (engine.renewal_terms(&lease, view)?, Some(view.now_ms()));
     let increment_s = fields.increment.map_or(0, |increment| increment.0);
     let response = lease.extend(increment_s, mount.lease_limits(core.lease_limits()), view.now_ms())?;
+    view.begin_lease_change(&lease)?;
     engine.renew_lease(&lease, view)?;
     lease.activate(unsealed, txn)?;
     Ok(ResponseBody::Logical(response))
@@ -180,6 +181,9 @@ fn revoke(call: &Call<'_>, (sent, sync): (LeaseField, SyncField), txn: &mut Tran
     }
     let id = lease_id(call, sent)?;
     if let Some(mut lease) = accessible_secret(call, "revoke", &id, txn)? {
+        if !lease.terms.server.is_empty() {
+            external_changes::check(txn)?;
+        }
         lease.end(txn)?;
         return respond(call, &sync, Some(Awaited::One(lease.key().to_owned())), txn);
     }
@@ -197,13 +201,21 @@ fn revoke_below(call: &Call<'_>, sync: SyncField, txn: &mut Transaction) -> Hand
         return outcome.check(txn).map(|()| ResponseBody::NoContent);
     }
     revoke_prefix(rest_of_path(call), txn)?;
-    respond(call, &sync, Awaited::below(call, rest_of_path(call), txn)?, txn)
+    let secrets = Awaited::below(call, rest_of_path(call), txn)?;
+    if let Some(Awaited::Below(_, mounts)) = &secrets {
+        check_may_revoke(call, mounts, txn)?;
+    }
+    respond(call, &sync, secrets, txn)
 }
 
 /// Tries to revoke the secrets below a prefix, and deletes their leases even if that fails.
 fn revoke_by_force(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> HandlerResult {
-    Outcome::of(txn).map_or(Ok(()), |outcome| outcome.delete_failed(txn))?;
-    revoke_below(call, SyncField { sync: None }, txn)
+    if let Some(outcome) = Outcome::of(txn) {
+        outcome.delete_failed(txn)?;
+        return outcome.check(txn).map(|()| ResponseBody::NoContent);
+    }
+    revoke_prefix(rest_of_path(call), txn)?;
+    respond(call, &SyncField { sync: None }, Awaited::below(call, rest_of_path(call), txn)?, txn)
 }
 
 /// Responds to a revocation, or waits for its secrets first.

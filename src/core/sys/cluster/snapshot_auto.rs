@@ -33,7 +33,7 @@ use crate::{
         time::{ZERO_TIME, rfc3339},
     },
     secret::SecretString,
-    state::Transaction,
+    state::{Transaction, external_changes},
 };
 
 const FOLDER: [&str; 2] = ["core", "snapshot-auto"];
@@ -473,12 +473,12 @@ impl Core {
     /// # Errors
     /// If the node is sealed or a record cannot be read.
     pub fn snapshot_schedules(&self) -> Result<Vec<(String, Schedule, ScheduleStatus)>, ApiError> {
-        // The snapshots of a copy would replace the backups of the real vault.
-        if self.settings.in_drill {
-            return Ok(Vec::new());
-        }
         let (unsealed, replica) = self.open()?;
         let mut txn = Transaction::begin(&unsealed.barrier, &*replica);
+        // The snapshots of a copy would replace the backups of the real vault.
+        if self.settings.in_drill || !external_changes::are_enabled(&mut txn)? {
+            return Ok(Vec::new());
+        }
         let mut all = Vec::new();
         for name in txn.list(MountId::VAULT, &FOLDER)? {
             if let Some(schedule) = load(&mut txn, &name.name)? {
@@ -525,13 +525,15 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_node_of_a_drill_runs_no_schedule() {
+    async fn copy_of_a_vault_runs_no_schedule() {
         for in_drill in [false, true] {
             let settings = crate::core::Settings { in_drill, ..Default::default() };
             let (node, _standby) = crate::core::test_replica::cluster_with(&settings);
             let schedule = json!({ "storage_type": "aws-s3", "interval": 60, "aws_s3_bucket": "b" });
             node.write("sys/storage/raft/snapshot-auto/config/daily", &schedule.to_string()).await.unwrap();
             assert_eq!(node.core.snapshot_schedules().unwrap().is_empty(), in_drill);
+            node.write("sys/config/external-changes", r#"{"enabled":false}"#).await.unwrap();
+            assert!(node.core.snapshot_schedules().unwrap().is_empty());
         }
     }
 

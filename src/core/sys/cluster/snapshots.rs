@@ -21,7 +21,7 @@ use crate::{
         fields::NoFields,
     },
     secret::{RootKey, SecretString},
-    state::Transaction,
+    state::{Transaction, external_changes},
 };
 
 // As in Vault, a policy that names the path is enough, without `sudo`: the tokens of backup jobs
@@ -68,6 +68,10 @@ impl Core {
             let authorized = self.authorize(request, context, &route, UseLimit::CountedSeparately).await;
             context.audit.wait_written().await?;
             authorized?;
+            if context.practice {
+                // An older leader would ignore the parameter.
+                external_changes::check_feature_level(self.open()?.1.feature_level())?;
+            }
         }
         let permit = Arc::clone(&self.uploads).try_acquire_owned();
         let permit =
@@ -96,6 +100,7 @@ impl Core {
             inspection: upload.take_inspection(),
             force: request.path.as_str().ends_with("-force"),
             revoke_tokens: context.revoke_tokens,
+            practice: context.practice,
             root: context.snapshot_root.as_ref().map(parse_root_key).transpose()?,
         };
         self.node.restore_snapshot(restore).await?;
@@ -122,6 +127,10 @@ impl Core {
         for warning in table.iter().flat_map(|table| registry::restore_warnings(table, &txn)) {
             tracing::warn!(warning, "a restored mount needs attention");
             warnings.push(warning);
+        }
+        if self.are_external_changes_disabled() {
+            tracing::warn!("{}", external_changes::WARNING);
+            warnings.push(external_changes::WARNING.to_owned());
         }
         warnings
     }

@@ -18,7 +18,7 @@ use crate::{
     },
     lease::secret,
     logical::{ApiError, HandlerResult, HttpResponse, Logical, Operation},
-    state::Transaction,
+    state::{Transaction, external_changes},
 };
 
 /// A cluster with the mount `db`, its servers `a` and `b`, and the policy `app`.
@@ -405,4 +405,60 @@ async fn copy_in_a_drill_calls_no_server() {
     pass(&copy, 601).await;
     assert_eq!(users("a"), 1);
     assert_eq!(server("a").lock().password, "");
+}
+
+async fn switch_external_changes(node: &TestNode, enabled: bool) -> HandlerResult {
+    root(node).write("sys/config/external-changes", json!({ "enabled": enabled })).await
+}
+
+#[tokio::test(start_paused = true)]
+async fn due_work_waits_while_external_changes_are_disabled() {
+    let (leader, standby) = start().await;
+    let app = make(&root(&leader), json!({ "policies": "app" })).await;
+    many(&root(&leader), "a", 32).await;
+    creds(&app, "b").await;
+    switch_external_changes(&standby, false).await.unwrap();
+    leader.write("db/rotate/a", "{}").await.unwrap();
+    app.write("auth/token/revoke-self", json!({})).await.unwrap();
+    pass(&leader, 601).await;
+    fail_over(&leader, &standby);
+    for _ in 0..10 {
+        pass(&standby, 600).await;
+    }
+    assert_eq!(standby.replica.proposals.lock().len(), 0, "waiting needs no writes");
+    assert_eq!((users("a"), users("b"), count(&standby, &[secret::IRREVOCABLE])), (32, 1, 0));
+    assert_eq!(server("a").lock().password, "");
+
+    switch_external_changes(&standby, true).await.unwrap();
+    pass(&standby, 0).await;
+    assert_nothing_left(&standby);
+    assert_ne!(server("a").lock().password, "");
+}
+
+#[tokio::test(start_paused = true)]
+async fn requests_are_refused_while_external_changes_are_disabled() {
+    let (leader, _standby) = start().await;
+    let lease = creds(&root(&leader), "a").await;
+    creds(&root(&leader), "b").await;
+    switch_external_changes(&leader, false).await.unwrap();
+    let refused = Err(external_changes::refusal());
+    assert_eq!(leader.read("db/creds/a").await, refused);
+    assert_eq!(act(&root(&leader), "renew", &lease).await, refused);
+    assert_eq!(act(&root(&leader), "revoke", &lease).await, refused);
+    assert_eq!(leader.write("sys/leases/revoke-prefix/db", r#"{"sync":false}"#).await, refused);
+    assert_eq!(leader.call(Operation::Delete, "sys/mounts/db", "{}").await, refused);
+    leader.write("sys/leases/revoke-force/db/creds/b", "{}").await.unwrap();
+
+    // The refused requests have ended nothing, and the forced one has called no server.
+    switch_external_changes(&leader, true).await.unwrap();
+    pass(&leader, 1).await;
+    assert_eq!((users("a"), users("b"), count(&leader, &[secret::ALL])), (1, 1, 1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn switch_is_refused_while_an_older_node_would_ignore_it() {
+    let (leader, _standby) = start().await;
+    *leader.replica.feature_level.lock() = 5;
+    let refusal = switch_external_changes(&leader, false).await.unwrap_err();
+    assert!(refusal.to_string().contains("upgrade all nodes"), "{refusal}");
 }

@@ -73,6 +73,7 @@ pub fn rotate(
     if let Some(call) = view.try_prepared() {
         return finish(account, call, view);
     }
+    view.begin_external_change()?;
     let (lock, request) = (lock(account, view)?, request.map(|request| request.original.id.0));
     if account.pending.is_none() {
         if request.is_some() && request == account.request {

@@ -55,6 +55,8 @@ pub fn run_task(task: &[&str], view: &mut MountView) -> Result<(), ApiError> {
         return account.save(view);
     }
     if account.pending.is_none() && !account.schedule.is_in_window(view.now_ms()) {
+        // A rotation that has to wait has not failed yet.
+        view.begin_external_change()?;
         account.record_failure("the rotation_window has passed", view);
         (account.retry_ms, account.due_ms) = (None, account.schedule.next_ms(view.now_ms()));
         return account.save(view);

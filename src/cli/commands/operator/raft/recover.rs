@@ -11,6 +11,7 @@ use crate::{
         rebuild::ClusterState,
         recover::{Ranking, RecoveryMode, RecoveryNote, Survivor, SurvivorReport, rank},
     },
+    state::external_changes,
 };
 
 flags! {
@@ -259,9 +260,7 @@ fn next_steps(node_id: &str, cluster_id: &str, epoch: u64, external_ca: bool, mo
          revocations of certificates or key versions.\n"
     );
     if mode == RecoveryMode::Copy {
-        return first
-            + "2. Use other addresses and no retry_join. Also use another location for scheduled snapshots,\n   \
-               and no HSM of the original cluster: a key that you delete here is destroyed there.";
+        return format!("{first}2. Use other addresses and no retry_join.\n\n{}", external_changes::WARNING);
     }
     first
         + "2. Delete the data of every other node before it starts again (operator raft rebuild). Start it and enter\n   \

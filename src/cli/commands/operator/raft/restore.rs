@@ -23,6 +23,7 @@ use crate::{
     backup::read_meta,
     cli::{Error, Invocation, Outcome, RequestMode, Session, confirm::YES, flags},
     logical::time::rfc3339,
+    state::external_changes,
 };
 
 flags! {
@@ -33,6 +34,9 @@ flags! {
         shares: bool =>
             "Decrypt the snapshot with the unseal keys of its time. Enter them at the prompt, after FILE, \
              or with - on stdin.",
+        practice: bool =>
+            "Restore a copy of a vault that is still in use. The copy changes no database, directory or HSM, \
+             and saves no scheduled snapshots.",
         no_backup: bool => "Do not save a snapshot of the current data first.",
         yes: bool => YES,
     }
@@ -55,12 +59,17 @@ pub fn run(invocation: &mut Invocation<'_, '_>, flags: &RestoreFlags) -> Outcome
     };
     let switches = [
         ("revoke_tokens", flags.revoke_tokens),
+        ("practice", flags.practice),
         ("name_deletions", invocation.request_mode == RequestMode::Send),
     ];
     let query: Vec<_> =
         switches.iter().filter(|(_, is_on)| *is_on).map(|(name, _)| (*name, "true")).collect();
     let session = invocation.session()?;
+    if flags.practice {
+        check_supports_practice(invocation, &session)?;
+    }
     let replaces_state = replaces_state(invocation, &session);
+    let cluster_id = seal_status(invocation, &session).map(|status| status.cluster_id).unwrap_or_default();
     let key_warning = if replaces_state { transit_warning(&session) } else { None };
     let backup = if replaces_state {
         back_up(invocation, flags, &session, &path, key_warning.as_deref())?
@@ -91,6 +100,8 @@ pub fn run(invocation: &mut Invocation<'_, '_>, flags: &RestoreFlags) -> Outcome
     for warning in body.iter().filter_map(|body| body["warnings"].as_array()).flatten() {
         invocation.ui.warn(warning.as_str().unwrap_or_default());
     }
+    let is_deferred = body.is_none()
+        && seal_status(invocation, &session).is_some_and(|now| now.sealed || now.cluster_id != cluster_id);
     let (program, awaits_keys) = (invocation.program.command(), awaits_unseal_keys(invocation, &session));
     if awaits_keys {
         invocation.ui.error_plain(&format!(
@@ -110,8 +121,25 @@ pub fn run(invocation: &mut Invocation<'_, '_>, flags: &RestoreFlags) -> Outcome
     if replaces_state {
         wait_for_auto_unseal(invocation, &session)?;
     }
+    // A node that restores the snapshot only after its response could not send this warning.
+    if is_deferred && (flags.practice || replaces_state) {
+        invocation.ui.warn(external_changes::WARNING);
+    }
     warn_about_invalid_token(invocation, flags, &session);
     Ok(())
+}
+
+/// Fails for a server that would ignore `-practice`, and then act like the original vault.
+fn check_supports_practice(invocation: &Invocation<'_, '_>, session: &Session) -> Outcome {
+    let version = seal_status(invocation, session).and_then(|status| status.keystead_version);
+    if invocation.request_mode != RequestMode::Send
+        || version.is_some_and(|version| !version.starts_with("0.1."))
+    {
+        return Ok(());
+    }
+    Err(Error::new(
+        "Nothing was restored: -practice needs a running server of Keystead 0.2.0 or newer. Check `keystead status`.",
+    ))
 }
 
 /// Whether the status of a failed restore proves that the data are unchanged.
