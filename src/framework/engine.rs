@@ -84,7 +84,7 @@ pub trait Engine: Sync {
 
     /// Revokes the secret of a lease from [`MountView::lease`]. It runs like [`run_task`](Self::run_task).
     ///
-    /// It must succeed if the secret is gone, or was never created.
+    /// It must succeed if the secret is known to be gone, and fail if it may still be valid.
     ///
     /// # Errors
     /// It then runs again later. Operators and clients see the text, so it must have no secret.

@@ -32,9 +32,20 @@ pub enum CallError {
     Unknown(ApiError),
 }
 
+/// A secret that another system has created.
+#[derive(Clone)]
+pub struct Created<R> {
+    /// The data of the response.
+    pub data: Map<String, Value>,
+    /// The warnings of the response.
+    pub warnings: Vec<String>,
+    /// What the call has learned for the revocation. It replaces the record of the pending lease.
+    pub secret: Option<R>,
+}
+
 /// The key of a pending lease, and the result of its call.
 #[derive(Clone)]
-struct Creation(String, Result<Map<String, Value>, CallError>);
+struct Creation<R>(String, Result<Created<R>, CallError>);
 
 impl MountView<'_> {
     /// Returns `data` with a new lease, for a secret that this transaction creates.
@@ -56,17 +67,18 @@ impl MountView<'_> {
     /// It commits a pending lease, awaits the future once, and runs the handler again. That run
     /// ignores its arguments, and responds with the future's data. The future is dropped after 30
     /// seconds, and the other system must give up its work within 60 more.
-    pub fn lease_after_call<F>(
+    pub fn lease_after_call<R, F>(
         &mut self,
         request: &EngineRequest<'_>,
         terms: &LeaseTerms,
-        secret: &impl Record,
+        secret: &R,
         create: impl FnOnce(&SecretLease) -> F,
     ) -> HandlerResult
     where
-        F: Future<Output = Result<Map<String, Value>, CallError>> + Send + 'static,
+        R: Record + Clone + Send + Sync + 'static,
+        F: Future<Output = Result<Created<R>, CallError>> + Send + 'static,
     {
-        if let Some(response) = self.complete_lease(request) {
+        if let Some(response) = self.complete_lease::<R>(request) {
             return response;
         }
         self.begin_external_change()?;
@@ -82,12 +94,16 @@ impl MountView<'_> {
     /// Returns the response in the run after [`lease_after_call`](Self::lease_after_call).
     ///
     /// A handler that calls it first stores the result even if its role was deleted meanwhile.
-    pub fn complete_lease(&mut self, request: &EngineRequest<'_>) -> Option<HandlerResult> {
-        self.try_prepared().map(|creation| self.complete(request, creation))
+    pub fn complete_lease<R: Record + Clone + 'static>(
+        &mut self,
+        request: &EngineRequest<'_>,
+    ) -> Option<HandlerResult> {
+        self.try_prepared::<Creation<R>>().map(|creation| self.complete(request, creation))
     }
 
-    /// Checks that the secret of a lease may be renewed or revoked now, unless that is done already.
+    /// Checks that the secret of a lease may be renewed or revoked now.
     pub fn begin_lease_change(&mut self, lease: &SecretLease) -> Result<(), ApiError> {
+        // The result of a call that has ended is still stored.
         if lease.terms.server.is_empty() || self.txn.is_prepared(self.mount.id) {
             return Ok(());
         }
@@ -121,6 +137,11 @@ impl MountView<'_> {
         lease.secret(self.txn)
     }
 
+    /// Replaces the record that the engine has stored with a lease.
+    pub fn set_leased(&mut self, lease: &SecretLease, secret: &impl Record) -> Result<(), ApiError> {
+        self.txn.store(&[secret::BY_MOUNT, &lease.mount.to_string(), lease.key()], secret)
+    }
+
     /// Whether a lease is valid now. Its secret is revoked only a moment after its end.
     pub fn is_lease_valid(&mut self, request: &EngineRequest<'_>, lease_id: &str) -> Result<bool, ApiError> {
         let found = SecretLease::find(lease_id, self.txn)?.zip(request.lease_check);
@@ -150,14 +171,23 @@ impl MountView<'_> {
     }
 
     /// Stores the result of the call of a pending lease.
-    fn complete(&mut self, request: &EngineRequest<'_>, Creation(key, result): Creation) -> HandlerResult {
+    fn complete(
+        &mut self,
+        request: &EngineRequest<'_>,
+        Creation(key, result): Creation<impl Record>,
+    ) -> HandlerResult {
         let revoked = || ApiError::invalid("the lease was revoked while its secret was being created");
         let mut lease = SecretLease::load(&key, self.txn)?.ok_or_else(revoked)?;
         if !matches!(result, Err(CallError::Unknown(_))) {
             lease.unsettled_until_ms = 0;
         }
         let error = match result {
-            Ok(data) if lease.stage == Stage::Pending => return self.issue(request, lease, data),
+            Ok(created) if lease.stage == Stage::Pending => {
+                if let Some(secret) = &created.secret {
+                    self.set_leased(&lease, secret)?;
+                }
+                return Ok(self.issue(request, lease, created.data)?.with_warnings(created.warnings));
+            }
             Ok(_) => lease.end(self.txn).map(|()| revoked())?,
             Err(CallError::NoEffect(error)) => lease.delete(self.txn).map(|()| error)?,
             Err(CallError::Failed(error) | CallError::Unknown(error)) => {

@@ -73,6 +73,11 @@ impl<'a> MountView<'a> {
         self.txn.now_ms()
     }
 
+    /// Feature level of the cluster, for an engine that stores more when all members can read it.
+    pub fn feature_level(&self) -> u32 {
+        self.txn.feature_level()
+    }
+
     /// Returns the entities and groups, which all mounts share.
     pub fn identity(&mut self) -> Store<'_> {
         Store::with_cache(self.txn, &self.unsealed.parsed)

@@ -45,7 +45,7 @@ const KEY_LEN: usize = 24;
 /// Number of failed revocations from which a lease is listed as irrevocable, as in Vault.
 const MAX_FAILURES: u32 = 6;
 /// Maximum number of characters of a stored error.
-const MAX_ERROR_CHARS: usize = 300;
+const MAX_ERROR_CHARS: usize = 500;
 
 /// What an engine decides about a new lease.
 #[derive(Debug, Clone, Default, Encode, Decode)]

@@ -3,8 +3,8 @@
 use serde_json::{Map, Value};
 
 use super::{
-    check_name, credentials,
-    driver::{Dialect, Error, Pool, without_password},
+    credentials,
+    driver::{Dialect, Error, Pool, with_stored_password, without_password},
     failure, former,
     roles::Statements,
     rotation,
@@ -159,8 +159,10 @@ impl Connection {
     fn update(&mut self, fields: &mut ConnectionFields, sent: &Map<String, Value>) -> Result<(), ApiError> {
         self.merge(fields);
         // A client that writes back what it has read keeps the password in the URL.
-        if let Some(url) = fields.connection_url.take().filter(|url| *url != without_password(self.url())) {
-            self.url = url.into();
+        if let Some(url) = fields.connection_url.take().map(SecretString::new) {
+            self.url = with_stored_password(url.expose(), self.url()).ok_or_else(|| {
+                ApiError::invalid("connection_url has xxxxx in place of a secret; write the secret again")
+            })?;
         }
         if let Some(Statements(statements)) = fields.root_rotation_statements.take() {
             self.root_rotation_statements = statements;
@@ -212,7 +214,6 @@ pub fn write(
     view: &mut MountView,
 ) -> HandlerResult {
     let name = request.param("name");
-    check_name(name)?;
     let old = Connection::load(name, view)?;
     let mut connection = old.clone().unwrap_or_default();
     connection.update(&mut fields, &request.original.data)?;
@@ -222,7 +223,7 @@ pub fn write(
     let refused = |reason| ApiError::invalid(format!("error creating database object: {reason}"));
     connection.check(&fields).map_err(refused)?;
     let kept = rotation::config_written(name, old.as_ref(), &mut connection, view)?;
-    verify(&connection, refused, view)?;
+    let missing_right = verify(&connection, refused, view)?;
     former::replace(name, old.as_ref(), Some(&connection), view)?;
     connection.save(name, view)?;
     // Vault warns only of a password in a real URL.
@@ -232,7 +233,8 @@ pub fn write(
          access to password information."
             .to_owned()
     });
-    Ok(ResponseBody::NoContent.with_warnings(warning.into_iter().chain(kept).collect()))
+    Ok(ResponseBody::NoContent
+        .with_warnings(warning.into_iter().chain(kept).chain(missing_right.map(str::to_owned)).collect()))
 }
 
 /// Deletes a connection. Revocations can use it until its last lease is gone.
@@ -265,14 +267,15 @@ pub fn reload(request: &EngineRequest<'_>, _: NoFields, view: &mut MountView) ->
     Ok(ResponseBody::data(json::object([("count", names.len().into()), ("connections", names.into())])))
 }
 
+/// Logs in to the database, unless that is turned off. Returns a warning about the rights of the user.
 fn verify(
     connection: &Connection,
     refused: fn(String) -> ApiError,
     view: &mut MountView,
-) -> Result<(), ApiError> {
+) -> Result<Option<&'static str>, ApiError> {
     let pool = Pool::new(connection.clone()).map_err(refused)?;
     if !connection.verify_connection {
-        return Ok(());
+        return Ok(None);
     }
     let is_mysql = connection.dialect() == Dialect::Mysql;
     let failed = move |error: Error| {
@@ -281,7 +284,8 @@ fn verify(
             _ => format!("error verifying connection: {error}"),
         })
     };
-    view.prepare(|_| Ok(Preparation::new(async move { pool.verify().await.map_err(failed) })))
+    view.prepare(|_| Ok(Preparation::new(async move { pool.verify().await.map_err(failed) })))?;
+    view.prepared()
 }
 
 fn check_plugin(name: &str, version: &str) -> Result<(), String> {

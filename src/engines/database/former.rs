@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use super::{
     connection::{self, Connection},
-    driver::{Account, Error, Job, Pool, server_id},
+    driver::{Account, Error, Job, Pool, Sighting, server_id},
     users::User,
 };
 use crate::{framework::MountView, logical::ApiError};
@@ -58,23 +58,61 @@ impl Servers {
         }
     }
 
+    /// Looks for a user on each server, until one has it.
+    pub async fn find(&self, account: &Account) -> Result<Sighting, Error> {
+        let (present, former) = match self {
+            Self::One(pool) => return pool.find(account, &[]).await.map(Sighting::of),
+            Self::Two { present, former } => (present, former),
+        };
+        match present.find(account, &[]).await {
+            Ok(found) if !found.is_empty() => Ok(Sighting::of(found)),
+            _ => former.find(account, &[]).await.map(Sighting::of).map_err(at_former),
+        }
+    }
+
     /// Revokes a user. A former server must confirm that, unless the present one had the user.
     pub async fn revoke(&self, job: Job<'_>, account: &Account, statements: &[String]) -> Result<(), Error> {
         let (present, former) = match self {
-            Self::One(pool) => return pool.run(job, account, statements).await,
+            Self::One(pool) => return pool.run(job, account, statements).await.map(drop),
             Self::Two { present, former } => (present, former),
         };
-        let had_user = revoke_if_found(present, job, account, statements).await;
-        let at_former = revoke_if_found(former, job, account, statements);
-        if !matches!(had_user, Ok(true)) {
-            at_former.await.map_err(|error| error.context("at the former address of the connection"))?;
-        } else if !matches!(tokio::time::timeout(REPLACED_TIMEOUT, at_former).await, Ok(Ok(_))) {
-            tracing::warn!(
-                user = account.name,
-                "a database user was revoked only at the present address of its connection"
-            );
+        let had_user = match job {
+            Job::Revoke(Sighting::NotFound) => {
+                return revoke_at_both(present, former, account, statements).await;
+            }
+            _ => revoke_if_found(present, job, account, statements).await,
+        };
+        if matches!(had_user, Ok(true)) {
+            let copy = revoke_if_found(former, job, account, statements);
+            if !matches!(tokio::time::timeout(REPLACED_TIMEOUT, copy).await, Ok(Ok(_))) {
+                tracing::warn!(
+                    user = account.name,
+                    "a database user was revoked only at the present address of its connection"
+                );
+            }
+            return Ok(());
         }
+        former.run(job, account, statements).await.map_err(at_former)?;
         had_user.map(drop)
+    }
+}
+
+fn at_former(error: Error) -> Error {
+    error.context("at the former address of the connection")
+}
+
+/// Runs the statements for a user that no look-up finds. The present server may not have it.
+async fn revoke_at_both(
+    present: &Pool,
+    former: &Pool,
+    account: &Account,
+    statements: &[String],
+) -> Result<(), Error> {
+    let job = Job::Revoke(&Sighting::NotFound);
+    let original = former.run(job, account, statements).await.map_err(at_former);
+    match present.run(job, account, statements).await {
+        Err(error) if !error.is_about_missing_object() => Err(error),
+        _ => original.map(drop),
     }
 }
 
@@ -84,7 +122,8 @@ async fn revoke_if_found(
     account: &Account,
     statements: &[String],
 ) -> Result<bool, Error> {
-    let is_found = pool.has_user(account).await?;
+    let seen = if let Job::Revoke(sighting) = job { sighting.ids() } else { &[] };
+    let is_found = !pool.find(account, seen).await?.is_empty();
     if is_found {
         pool.run(job, account, statements).await?;
     }

@@ -10,6 +10,8 @@ mod former;
 mod names;
 mod roles;
 mod rotation;
+#[cfg(test)]
+mod tests;
 mod users;
 
 use std::{fmt::Display, sync::LazyLock};
@@ -18,8 +20,8 @@ pub use self::connection::PLUGINS;
 use self::{connection::Connection, roles::Role};
 use crate::{
     framework::{
-        Access::Token, Description, Effects, Engine, Holdings, Keys, LeaseTerms, MountView, NamedRecord,
-        SecretLease, reads, route, writes,
+        Access::Token, Description, Effects, Engine, EngineRoute, Holdings, Keys, LeaseTerms, MountView,
+        NamedRecord, SecretLease, reads, route, writes,
     },
     logical::{
         ApiError,
@@ -61,7 +63,7 @@ static DESCRIPTION: LazyLock<Description> = LazyLock::new(|| {
         feature_level: 5,
         holdings: HOLDINGS,
         help: "Creates users that expire, and rotates passwords, in PostgreSQL, MySQL and MariaDB.",
-        routes,
+        routes: routes.into_iter().map(EngineRoute::plain_names).collect(),
     }
 });
 
@@ -98,11 +100,4 @@ impl Engine for Database {
 /// The error 500, in the form that Vault gives to the failures of an engine.
 fn failure(message: impl Display) -> ApiError {
     ApiError::Internal(format!("1 error occurred:\n\t* {message}\n\n"))
-}
-
-/// Refuses a name that Vault's paths do not match.
-fn check_name(name: &str) -> Result<(), ApiError> {
-    let is_valid = name.trim_matches(['-', '.']) == name
-        && name.chars().all(|character| character.is_ascii_alphanumeric() || "_-.".contains(character));
-    if is_valid { Ok(()) } else { Err(ApiError::UnsupportedPath { authenticated: true }) }
 }

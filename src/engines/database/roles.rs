@@ -5,7 +5,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize, de::Error};
 use serde_json::{Map, Value};
 
-use super::{check_name, rotation};
+use super::rotation;
 use crate::{
     framework::{EngineRequest, LeaseTerms, MountView, NamedRecord},
     logical::{
@@ -77,7 +77,6 @@ impl Role {
 /// Creates or changes a role.
 pub fn write(request: &EngineRequest<'_>, mut fields: RoleFields, view: &mut MountView) -> HandlerResult {
     let name = request.param("name");
-    check_name(name)?;
     if rotation::is_static_role(name, view)? {
         return Err(ApiError::invalid("Role and Static Role names must be unique"));
     }

@@ -5,16 +5,24 @@ use std::sync::Arc;
 use bincode::{Decode, Encode};
 
 use super::{
-    check_name, credentials,
-    driver::{Account, Error, ErrorKind, Job, Pool, server_id},
+    credentials,
+    driver::{Account, Error, ErrorKind, Job, Pool, Sighting, server_id},
     failure,
     former::Servers,
     names,
     roles::{Role, Statements},
 };
 use crate::{
-    framework::{EngineRequest, LeaseTerms, MountView, NamedRecord, SecretLease, leases::CallError},
-    logical::{ApiError, HandlerResult, fields::NoFields, json, record::record},
+    framework::{
+        EngineRequest, LeaseTerms, MountView, NamedRecord, SecretLease,
+        leases::{CallError, Created},
+    },
+    logical::{
+        ApiError, HandlerResult,
+        fields::NoFields,
+        json,
+        record::{Added, record},
+    },
     state::Preparation,
 };
 
@@ -30,16 +38,19 @@ pub struct User {
     role: String,
     revocation_statements: Statements,
     rollback_statements: Statements,
+    sighting: Added<Sighting>,
 }
-record!(User);
+record!(User, added { sighting: 6 });
+
+/// The feature level from which a lease stores its [`Sighting`].
+const SIGHTING_LEVEL: u32 = 6;
 
 /// Creates a user, and returns its password with a lease.
 pub fn create(request: &EngineRequest<'_>, _: NoFields, view: &mut MountView) -> HandlerResult {
-    if let Some(response) = view.complete_lease(request) {
+    if let Some(response) = view.complete_lease::<User>(request) {
         return response;
     }
     let name = request.param("name");
-    check_name(name)?;
     let role = Role::load(name, view)?.ok_or_else(|| ApiError::invalid(format!("unknown role: {name}")))?;
     let pool = Pool::of(&role.db_name, view)?;
     if !pool.connection.allows(name) {
@@ -51,12 +62,14 @@ pub fn create(request: &EngineRequest<'_>, _: NoFields, view: &mut MountView) ->
     view.begin_external_change()?;
     let policy = role.credential_config.0.get("password_policy").unwrap_or(&pool.connection.password_policy);
     let password = credentials::password(policy, view)?;
+    let stores_sighting = view.feature_level() >= SIGHTING_LEVEL;
     let user = User {
         server: server_id(&pool.connection),
         account: unused_account(request, &role, &pool, view)?,
         role: name.to_owned(),
         revocation_statements: role.revocation_statements.clone(),
         rollback_statements: role.rollback_statements.clone(),
+        sighting: Added(if stores_sighting { Sighting::Pending } else { Sighting::Unknown }),
     };
     let may_repeat = !pool.connection.username_template.is_empty();
     let name_key =
@@ -64,17 +77,48 @@ pub fn create(request: &EngineRequest<'_>, _: NoFields, view: &mut MountView) ->
     let mut reservation = None;
     let first_step = view.lease_after_call(request, &role.terms(), &user, |lease| {
         reservation = name_key.map(|key| (key, lease.clone()));
-        let (account, expires_ms) = (user.account.clone(), lease.expires_ms.saturating_add(EXPIRY_MARGIN_MS));
+        let mut user = user.clone();
+        let expires_ms = lease.expires_ms.saturating_add(EXPIRY_MARGIN_MS);
         async move {
             let job = Job::Create { password: &password, expires_ms, rollback: &role.rollback_statements.0 };
-            pool.run(job, &account, &role.creation_statements.0).await.map_err(call_error)?;
-            Ok(json::object([("username", account.name.into()), ("password", password.expose().into())]))
+            let mut found =
+                pool.run(job, &user.account, &role.creation_statements.0).await.map_err(call_error)?;
+            // The password belongs to another user than one without a login.
+            found.retain(|login| !login.is_locked);
+            user.sighting = Added(Sighting::of(found));
+            Ok(Created {
+                data: json::object([
+                    ("username", user.account.name.clone().into()),
+                    ("password", password.expose().into()),
+                ]),
+                warnings: Vec::from_iter(user.warning()),
+                secret: stores_sighting.then_some(user),
+            })
         }
     });
     if let Some((key, lease)) = reservation {
         names::reserve(&key, &lease, view)?;
     }
     first_step
+}
+
+impl User {
+    /// Returns the warning for a new user that the vault cannot find.
+    fn warning(&self) -> Option<String> {
+        let consequence = if self.revocation_statements.0.is_empty() {
+            "The role has no revocation_statements, so the revocation of this lease will fail until you add them."
+        } else {
+            "This lease ends only when the role's revocation_statements succeed."
+        };
+        (*self.sighting == Sighting::NotFound).then(|| {
+            format!(
+                "The vault cannot find a user {:?} that can log in, so it cannot end its access by itself. {consequence} \
+                 To change the names of users, use username_template. If a MySQL procedure creates them, let the \
+                 vault read mysql.user.",
+                self.account.name
+            )
+        })
+    }
 }
 
 /// Chooses the name of a new user.
@@ -102,7 +146,7 @@ fn unused_account(
     }
     let pool = Arc::clone(pool);
     let check =
-        async move { pool.run(Job::CheckUnused, &account, &[]).await.map(|()| account).map_err(failure) };
+        async move { pool.run(Job::CheckUnused, &account, &[]).await.map(|_| account).map_err(failure) };
     view.prepare(|_| Ok(Preparation::new(check).at(&role.db_name)))?;
     view.prepared()
 }
@@ -128,6 +172,7 @@ pub fn renew(lease: &SecretLease, view: &mut MountView) -> Result<(), ApiError> 
     let call = async move {
         pool.run(Job::Renew { expires_ms }, &user.account, &role.renew_statements.0)
             .await
+            .map(drop)
             .map_err(not_renewed)
     };
     view.prepare(|_| Ok(Preparation::new(call).at(&lease.terms.server)))
@@ -157,16 +202,42 @@ pub fn revoke(lease: &SecretLease, view: &mut MountView) -> Result<(), ApiError>
         user.rollback_statements = role.rollback_statements;
     }
     let servers = Servers::of(server, &user.server, view)?;
-    let (job, statements) = match lease.unsettled_until_ms {
-        0 => (Job::Revoke, user.revocation_statements),
-        _ if user.rollback_statements.0.is_empty() => (Job::RollBack, user.revocation_statements),
-        _ => (Job::RollBack, user.rollback_statements),
+    let is_pending = lease.unsettled_until_ms > 0 || *user.sighting == Sighting::Pending;
+    let must_look =
+        !is_pending && *user.sighting == Sighting::Unknown && view.feature_level() >= SIGHTING_LEVEL;
+    // Statements that have succeeded must not run again because their role or connection has changed.
+    view.unbind_all();
+    view.prepare(|view| {
+        // The result of a look-up is obsolete as soon as it is stored.
+        view.leased::<User>(lease)?;
+        let call = revoke_or_find(user.clone(), servers, is_pending, must_look);
+        Ok(Preparation::new(async { call.await.map_err(|error| ApiError::Internal(error.to_string())) }))
+    })?;
+    let Some(sighting) = view.prepared::<Option<Sighting>>()? else { return Ok(()) };
+    view.set_leased(lease, &User { sighting: Added(sighting), ..user })?;
+    Err(view.commit_and_run_again())
+}
+
+/// Revokes a user. With `must_look`, it only returns the user if it finds it.
+///
+/// The caller stores that first. Otherwise a retry after the drop could not know that the user existed.
+async fn revoke_or_find(
+    user: User,
+    servers: Servers,
+    is_pending: bool,
+    must_look: bool,
+) -> Result<Option<Sighting>, Error> {
+    let mut sighting = user.sighting.0;
+    if must_look {
+        sighting = servers.find(&user.account).await?;
+        if sighting != Sighting::NotFound {
+            return Ok(Some(sighting));
+        }
+    }
+    let (job, statements) = match is_pending {
+        false => (Job::Revoke(&sighting), user.revocation_statements),
+        true if user.rollback_statements.0.is_empty() => (Job::RollBack, user.revocation_statements),
+        true => (Job::RollBack, user.rollback_statements),
     };
-    let call = async move {
-        servers
-            .revoke(job, &user.account, &statements.0)
-            .await
-            .map_err(|error| ApiError::Internal(error.to_string()))
-    };
-    view.prepare(|_| Ok(Preparation::new(call)))
+    servers.revoke(job, &user.account, &statements.0).await.map(|()| None)
 }

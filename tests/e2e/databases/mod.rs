@@ -2,6 +2,7 @@
 
 mod clients;
 mod faults;
+mod layouts;
 mod rotation;
 mod run;
 pub mod server;

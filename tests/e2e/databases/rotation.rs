@@ -117,7 +117,9 @@ async fn passwords_are_rotated() {
             json!({ "username": "copied", "disable_automated_rotation": false }),
         )
         .await;
-        wait_for_text(node, "db/static-creds/copied", "last_vault_rotation").await;
+        let is_rotated =
+            || async { (password(node, "copied").await != FIRST).then_some(()).ok_or("not yet") };
+        wait::until("the copied role is rotated", TIMEOUT, is_rotated).await.unwrap();
         assert!(!works(&db, "copied", FIRST));
         refused(node, "db/static-roles/copied", role("copied", copy), 400, "rotated the password already")
             .await;

@@ -102,7 +102,7 @@ impl<'a> Mount<'a> {
         self.db.sql_as(&user.name, &user.password, "SELECT n FROM shop.items")
     }
 
-    fn sessions(&self, name: &str) -> usize {
+    pub fn sessions(&self, name: &str) -> usize {
         let source = self.pick("pg_stat_activity WHERE usename", "information_schema.PROCESSLIST WHERE USER");
         self.db.sql(&format!("SELECT count(*) FROM {source} = '{name}'")).parse().unwrap()
     }

@@ -12,7 +12,8 @@ use parking_lot::Mutex;
 use crate::{
     framework::{
         Access, Description, Effects, Engine, EngineRequest, Holdings, LeaseTerms, MountView, SecretLease,
-        leases::CallError, route, writes,
+        leases::{CallError, Created},
+        route, writes,
     },
     logical::{
         ApiError, HandlerResult,
@@ -55,7 +56,7 @@ pub fn server(name: &str) -> Arc<Mutex<Server>> {
     SERVERS.with(|all| Arc::clone(all.lock().entry(name.to_owned()).or_default()))
 }
 
-#[derive(Encode, Decode)]
+#[derive(Clone, Encode, Decode)]
 struct Text(String);
 record!(Text);
 
@@ -155,7 +156,11 @@ fn create(request: &EngineRequest<'_>, _: NoFields, view: &mut MountView) -> Han
                 server.users.insert(user.clone(), expires_ms);
                 match server.mode {
                     Mode::HalfDone => Err(CallError::Failed(ApiError::invalid("GRANT failed"))),
-                    _ => Ok(json::object([("user", user.into())])),
+                    _ => Ok(Created {
+                        data: json::object([("user", user.into())]),
+                        warnings: Vec::new(),
+                        secret: None,
+                    }),
                 }
             });
             call.await.map_err(CallError::NoEffect)?

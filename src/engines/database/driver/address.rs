@@ -10,6 +10,8 @@ use super::{Connection, Dialect, Error};
 use crate::secret::SecretString;
 
 const PASSWORD: &str = "{{password}}";
+/// What a read shows in place of a secret.
+const MASK: &str = "xxxxx";
 
 /// A parsed `connection_url`.
 #[derive(Clone, Default)]
@@ -106,6 +108,11 @@ impl Address {
     }
 }
 
+/// Returns the name with which a connection logs in, also if only its URL has it.
+pub fn login_name(connection: &Connection) -> String {
+    Address::parse(connection).map_or_else(|_| connection.username.clone(), |address| address.user)
+}
+
 /// Returns a hash of the host and the port of a connection.
 pub fn server_id(connection: &Connection) -> String {
     let mut address = Address::parse(connection).unwrap_or_default();
@@ -117,6 +124,36 @@ pub fn server_id(connection: &Connection) -> String {
 
 /// Replaces the passwords and keys in a URL of any form, also an invalid one, by `xxxxx`.
 pub fn without_password(url: &str) -> String {
+    let (mut shown, mut end) = (String::new(), 0);
+    for range in secret_ranges(url) {
+        shown.extend(url.get(end..range.start).map(|text| format!("{text}{MASK}")));
+        end = end.max(range.end);
+    }
+    shown + &url[end..]
+}
+
+/// Returns a URL that a client has `sent`, with the password of the `stored` one in place of `xxxxx`.
+///
+/// `None` if it is unclear which secret is meant, or if a read would then show it.
+pub fn with_stored_password(sent: &str, stored: &str) -> Option<SecretString> {
+    if sent == without_password(stored) {
+        return Some(stored.to_owned().into());
+    }
+    let mut masks = secret_ranges(sent);
+    masks.retain(|range| &sent[range.clone()] == MASK);
+    match (&masks[..], &secret_ranges(stored)[..]) {
+        ([], _) | (_, []) => Some(sent.to_owned().into()),
+        ([mask], [secret]) => {
+            let url =
+                SecretString::new([&sent[..mask.start], &stored[secret.clone()], &sent[mask.end..]].concat());
+            (without_password(url.expose()) == sent).then_some(url)
+        }
+        _ => None,
+    }
+}
+
+/// Returns the positions of the passwords and keys in a URL, sorted. They can overlap.
+fn secret_ranges(url: &str) -> Vec<Range<usize>> {
     let mut ranges = Vec::from_iter(login_password(url));
     for (position, name) in url.match_indices("password").chain(url.match_indices("sslkey")) {
         let Some(text) = url[position + name.len()..].trim_start().strip_prefix('=') else { continue };
@@ -132,12 +169,7 @@ pub fn without_password(url: &str) -> String {
     }
     ranges.retain(|range| !["", PASSWORD].contains(&url[range.clone()].trim_matches('\'')));
     ranges.sort_by_key(|range| range.start);
-    let (mut shown, mut end) = (String::new(), 0);
-    for range in ranges {
-        shown.extend(url.get(end..range.start).map(|text| format!("{text}xxxxx")));
-        end = end.max(range.end);
-    }
-    shown + &url[end..]
+    ranges
 }
 
 /// Returns the position of the password in `user:password@`.

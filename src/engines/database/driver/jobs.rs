@@ -5,7 +5,7 @@ use std::time::Duration;
 use bincode::{Decode, Encode};
 
 use super::{
-    Connection, Dialect, Error, ErrorKind, Session,
+    Connection, Dialect, Error, ErrorKind, Login, Session,
     sql::{self, Values},
 };
 use crate::secret::SecretString;
@@ -29,6 +29,39 @@ impl Account {
     }
 }
 
+/// What the vault has found in the database after it created a user.
+///
+/// Statements can create a user under any name or host. So a user that is missing later is known
+/// to be dropped only if the vault has seen it before.
+#[derive(Clone, Default, PartialEq, Encode, Decode)]
+pub enum Sighting {
+    /// The lease is from before feature level 6, which stored nothing.
+    #[default]
+    Unknown,
+    /// No client has received the password.
+    Pending,
+    /// The user existed, with these [`Login::id`]s.
+    Found(Vec<String>),
+    /// No user with the name could log in.
+    NotFound,
+}
+
+impl Sighting {
+    /// Describes the result of a look-up.
+    pub fn of(logins: Vec<Login>) -> Self {
+        if logins.is_empty() {
+            Self::NotFound
+        } else {
+            Self::Found(logins.into_iter().map(|login| login.id).collect())
+        }
+    }
+
+    /// Returns the ids that were seen.
+    pub fn ids(&self) -> &[String] {
+        if let Self::Found(ids) = self { ids } else { &[] }
+    }
+}
+
 /// What a call does with a user.
 #[derive(Clone, Copy)]
 pub enum Job<'a> {
@@ -41,7 +74,7 @@ pub enum Job<'a> {
     /// Changes its password.
     SetPassword(&'a SecretString),
     /// Ends its access, and then runs the statements or drops it.
-    Revoke,
+    Revoke(&'a Sighting),
     /// Drops a user whose password no client has. The statements may fail.
     RollBack,
 }
@@ -53,18 +86,19 @@ impl Job<'_> {
             Self::Create { .. } => "create",
             Self::Renew { .. } => "renew",
             Self::SetPassword(_) => "set_password",
-            Self::Revoke => "revoke",
+            Self::Revoke(_) => "revoke",
             Self::RollBack => "roll_back",
         }
     }
 
+    /// Runs the steps. A creation returns the accounts that it has found afterwards.
     pub(super) async fn run(
         self,
         session: &mut dyn Session,
         connection: &Connection,
         account: &Account,
         statements: &[String],
-    ) -> Result<(), Error> {
+    ) -> Result<Vec<Login>, Error> {
         let (dialect, mut values) = (connection.dialect(), Values::of(&account.name));
         if let Self::Create { password, .. } | Self::SetPassword(password) = self {
             values.password = Some(password_to_send(password.clone(), connection).await?);
@@ -74,14 +108,15 @@ impl Job<'_> {
         }
         let default = Vec::from_iter(self.default_statement(dialect).map(str::to_owned));
         let statements = if statements.iter().all(String::is_empty) { &default } else { statements };
-        let mut steps = Steps { session, dialect, account, values };
+        let mut steps = Steps { session, dialect, account, values, ids: Vec::new() };
         match self {
-            Self::CheckUnused => steps.check_unused().await,
-            Self::Create { rollback, .. } => steps.create(statements, rollback).await,
-            Self::Renew { .. } | Self::SetPassword(_) => steps.execute(statements).await,
-            Self::Revoke => steps.revoke(statements).await,
-            Self::RollBack => steps.roll_back(statements).await,
+            Self::Create { rollback, .. } => return steps.create(statements, rollback).await,
+            Self::CheckUnused => steps.check_unused().await?,
+            Self::Renew { .. } | Self::SetPassword(_) => steps.execute(statements).await?,
+            Self::Revoke(sighting) => steps.revoke(statements, sighting).await?,
+            Self::RollBack => steps.roll_back(statements).await?,
         }
+        Ok(Vec::new())
     }
 
     fn default_statement(self, dialect: Dialect) -> Option<&'static str> {
@@ -113,6 +148,8 @@ struct Steps<'a> {
     dialect: Dialect,
     account: &'a Account,
     values: Values<'a>,
+    /// The ids of all accounts of the user that the vault has seen.
+    ids: Vec<String>,
 }
 
 impl Steps<'_> {
@@ -124,17 +161,26 @@ impl Steps<'_> {
         })
     }
 
+    async fn find(&mut self) -> Result<Vec<Login>, Error> {
+        let found = self.session.find(self.account, &self.ids).await?;
+        self.ids.extend(found.iter().map(|login| login.id.clone()));
+        Ok(found)
+    }
+
     async fn check_unused(&mut self) -> Result<(), Error> {
-        if self.session.find(self.account).await.map_err(Error::no_effect)?.is_empty() {
+        if self.find().await.map_err(Error::no_effect)?.is_empty() {
             return Ok(());
         }
         let name = &self.account.name;
         Err(Error::no_effect(format!("the user {name:?} exists already; use random in username_template")))
     }
 
-    async fn create(&mut self, statements: &[String], rollback: &[String]) -> Result<(), Error> {
+    async fn create(&mut self, statements: &[String], rollback: &[String]) -> Result<Vec<Login>, Error> {
         self.check_unused().await?;
-        let Err(error) = self.execute(statements).await else { return Ok(()) };
+        let Err(error) = self.execute(statements).await else {
+            // The user exists now, so after an error its pending lease has to roll it back.
+            return self.find().await.map_err(|error| Error { kind: ErrorKind::Unknown, ..error });
+        };
         // Another client may have taken the name since the check.
         let is_taken = error.kind == ErrorKind::NoEffect && error.has_code(&DUPLICATE);
         if is_taken || error.kind == ErrorKind::Unknown {
@@ -150,54 +196,81 @@ impl Steps<'_> {
         {
             tracing::info!(user = self.account.name, %error, "the statements of a rollback failed");
         }
-        self.revoke(&[]).await
+        self.revoke(&[], &Sighting::Pending).await
     }
 
-    /// Each step runs even if an earlier one has failed, so that the user keeps as little as possible.
-    async fn revoke(&mut self, statements: &[String]) -> Result<(), Error> {
+    /// Ends the access of a user, and removes it. It can be repeated after a failure of any step.
+    async fn revoke(&mut self, statements: &[String], sighting: &Sighting) -> Result<(), Error> {
         let name = &self.account.name;
-        let found = self.session.find(self.account).await?;
+        self.ids.extend_from_slice(sighting.ids());
+        let found = self.find().await?;
+        let is_known = match sighting {
+            Sighting::Found(_) | Sighting::Pending => true,
+            Sighting::Unknown => !found.is_empty(),
+            Sighting::NotFound => false,
+        };
         // An open transaction of the user could block the next step.
-        _ = self.session.close_sessions(name).await;
-        let mut locked = Ok(());
-        for quoted in &found {
-            locked = locked.and(self.session.lock(quoted).await);
+        _ = self.session.close_sessions(name, &self.ids).await;
+        // If the vault cannot remove the login itself, the statements of the role may still do that.
+        let is_locked = self.lock(&found).await.is_ok() && !found.is_empty();
+        if is_locked {
+            // The vault may need the user to close its sessions, so it stays until they have ended.
+            self.close_all_sessions().await?;
         }
-        let closed = self.close_all_sessions().await;
-        match self.remove(&found, statements).await {
-            // The statements may expect a user that an earlier attempt has dropped.
-            Err(error) if found.is_empty() && error.kind != ErrorKind::Unknown => {
-                tracing::warn!(user = name, %error, "the revocation statements of a missing database user failed");
+        if !is_known && statements.is_empty() {
+            return Err(Error::no_effect(format!(
+                "the vault cannot tell which account was created for {name:?}; give the role revocation_statements that drop it"
+            )));
+        }
+        let removed = self.remove(&found, statements).await;
+        if removed.as_ref().is_err_and(|error| !is_known || error.kind == ErrorKind::Unknown) {
+            return removed;
+        }
+        let left = self.find().await?;
+        match removed {
+            // Statements can succeed and keep the user, but it must not keep its login.
+            Ok(()) => self.lock(&left).await?,
+            // The statements may expect a user that an earlier attempt or an administrator has dropped.
+            Err(error) if left.is_empty() => {
+                tracing::warn!(user = name, %error, "a database user is gone, but its revocation statements failed");
             }
-            Err(error) if locked.is_ok() && closed.is_ok() => {
+            Err(error) if is_locked => {
                 return Err(error.context(format!("{name:?} has lost its login, but cannot be dropped")));
             }
-            removed => removed?,
+            Err(error) => return Err(error),
         }
-        if locked.is_err() && !self.session.find(self.account).await?.is_empty() {
-            return locked.map_err(|error| error.context(format!("cannot remove the login of {name:?}")));
-        }
-        closed.map_err(|error| error.context(format!("cannot close the sessions of {name:?}")))
+        if is_locked && left.is_empty() { Ok(()) } else { self.close_all_sessions().await }
     }
 
-    async fn remove(&mut self, found: &[String], statements: &[String]) -> Result<(), Error> {
+    /// Removes the login of each account, even if that fails for one of them.
+    async fn lock(&mut self, found: &[Login]) -> Result<(), Error> {
+        let mut locked = Ok(());
+        for login in found.iter().filter(|login| !login.is_locked) {
+            locked = locked.and(self.session.lock(&login.quoted).await);
+        }
+        locked.map_err(|error| error.context(format!("cannot remove the login of {:?}", self.account.name)))
+    }
+
+    async fn remove(&mut self, found: &[Login], statements: &[String]) -> Result<(), Error> {
         if !statements.is_empty() {
             return self.execute(statements).await;
         }
-        for quoted in found {
-            self.session.drop_user(quoted).await?;
+        for login in found {
+            self.session.drop_user(&login.quoted).await?;
         }
         Ok(())
     }
 
     /// Waits for up to four seconds until the sessions of the user have ended.
     async fn close_all_sessions(&mut self) -> Result<(), Error> {
+        let name = &self.account.name;
+        let failed = |error: Error| error.context(format!("cannot close the sessions of {name:?}"));
         for round in 0..40 {
-            if !self.session.close_sessions(&self.account.name).await? {
+            if !self.session.close_sessions(name, &self.ids).await.map_err(failed)? {
                 return Ok(());
             }
             tokio::time::sleep(Duration::from_millis(5 * round)).await;
         }
-        Err(Error::new(ErrorKind::Failed, "they have not ended yet"))
+        Err(failed(Error::new(ErrorKind::Failed, "they have not ended yet")))
     }
 }

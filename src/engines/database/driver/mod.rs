@@ -4,15 +4,17 @@
 //! The libraries keep copies of passwords in their buffers, which are not wiped.
 
 mod address;
+#[cfg(test)]
+pub mod fake;
 mod jobs;
 mod mysql;
 mod postgres;
 mod sql;
 mod tls;
 
-use std::{fmt::Display, sync::Arc, time::Duration};
+use std::{fmt::Display, panic::AssertUnwindSafe, sync::Arc, time::Duration};
 
-use futures_util::future::BoxFuture;
+use futures_util::{FutureExt, future::BoxFuture};
 use parking_lot::Mutex;
 use tokio::{
     sync::{Semaphore, SemaphorePermit},
@@ -21,8 +23,8 @@ use tokio::{
 
 use self::address::Address;
 pub use self::{
-    address::{server_id, without_password},
-    jobs::{Account, Job},
+    address::{login_name, server_id, with_stored_password, without_password},
+    jobs::{Account, Job, Sighting},
 };
 use super::connection::{self, Connection};
 use crate::{framework::MountView, logical::ApiError, secret::SecretString, state::Cacheable};
@@ -83,6 +85,11 @@ impl Error {
         Self { message: format!("{context}: {}", self.message), ..self }
     }
 
+    /// Whether the database has refused a statement because an object in it does not exist.
+    pub fn is_about_missing_object(&self) -> bool {
+        self.has_code(&["42704", "1396", "1269", "1141"])
+    }
+
     fn has_code(&self, codes: &[&str]) -> bool {
         codes.contains(&self.code.as_str())
     }
@@ -90,16 +97,30 @@ impl Error {
 
 type Reply<'a, T = ()> = BoxFuture<'a, Result<T, Error>>;
 
+/// One account of a user. MySQL has one for each host.
+pub struct Login {
+    /// Its name, quoted for a statement.
+    quoted: String,
+    /// What identifies it besides its name: the host in MySQL, and the object id in PostgreSQL.
+    id: String,
+    /// Whether it is known to refuse logins.
+    pub is_locked: bool,
+}
+
 /// An open connection to a database.
 trait Session: Send {
     /// Checks that the database still answers.
     fn ping(&mut self) -> Reply<'_>;
     /// Runs statements until one fails, in a transaction if the database can do that.
     fn execute<'a>(&'a mut self, statements: &'a [SecretString]) -> Reply<'a>;
-    /// Returns the quoted names of the accounts of a user. MySQL has one for each host.
-    fn find<'a>(&'a mut self, account: &'a Account) -> Reply<'a, Vec<String>>;
-    /// Tells the sessions of a user to end. Returns whether there were any.
-    fn close_sessions<'a>(&'a mut self, name: &'a str) -> Reply<'a, bool>;
+    /// Returns the accounts of a user. It misses none of those that were seen with these ids.
+    fn find<'a>(&'a mut self, account: &'a Account, ids: &'a [String]) -> Reply<'a, Vec<Login>>;
+    /// Tells the sessions of a user to end, even if it was dropped. Returns whether there were any.
+    fn close_sessions<'a>(&'a mut self, name: &'a str, ids: &'a [String]) -> Reply<'a, bool>;
+    /// Returns a warning if the vault's user lacks a right that revocations need.
+    fn missing_right(&mut self) -> Reply<'_, Option<&'static str>> {
+        Box::pin(async { Ok(None) })
+    }
     /// Refuses new logins of an account from [`find`](Self::find).
     fn lock<'a>(&'a mut self, quoted: &'a str) -> Reply<'a>;
     /// Drops such an account and its privileges, but no data.
@@ -160,18 +181,22 @@ impl Pool {
         self.address.as_ref().map_or(&self.connection.username, |address| &address.user)
     }
 
-    /// Checks that the vault's own user has a working session.
-    pub async fn verify(&self) -> Result<(), Error> {
-        in_time(self.acquire()).await.map(drop)
+    /// Checks that the vault's own user has a working session. Returns a warning about its rights.
+    pub async fn verify(&self) -> Result<Option<&'static str>, Error> {
+        in_time(async {
+            let ((mut session, _), _permit) = self.acquire().await?;
+            session.missing_right().await
+        })
+        .await
     }
 
-    /// Whether the database has a user.
-    pub async fn has_user(&self, account: &Account) -> Result<bool, Error> {
+    /// Returns the accounts of a user. `ids` are those that were seen before.
+    pub async fn find(&self, account: &Account, ids: &[String]) -> Result<Vec<Login>, Error> {
         in_time(async {
             let ((mut session, opened), _permit) = self.acquire().await?;
-            let found = session.find(account).await?;
+            let found = session.find(account, ids).await?;
             self.release((session, opened));
-            Ok(!found.is_empty())
+            Ok(found)
         })
         .await
     }
@@ -188,25 +213,32 @@ impl Pool {
         password: &SecretString,
         statements: &[String],
     ) -> Result<(), Error> {
-        self.run(Job::SetPassword(password), &Account::new(username.to_owned(), &[]), statements).await
+        self.run(Job::SetPassword(password), &Account::new(username.to_owned(), &[]), statements)
+            .await
+            .map(drop)
     }
 
-    /// Does a job for a user, with the statements of a role.
+    /// Does a job for a user, with the statements of a role. A creation returns the new accounts.
     ///
     /// # Cancel safety
     /// Only the session of a successful job is used again. Any other is closed.
-    pub async fn run(&self, job: Job<'_>, account: &Account, statements: &[String]) -> Result<(), Error> {
+    pub async fn run(
+        &self,
+        job: Job<'_>,
+        account: &Account,
+        statements: &[String],
+    ) -> Result<Vec<Login>, Error> {
         let deadline = Instant::now() + CALL_TIMEOUT;
         let call = async {
             let wait = async { Ok((self.turn(job).await, self.acquire().await?)) };
             let (_turn, ((mut session, opened), _permit)) = in_time(wait).await?;
             let work = job.run(&mut *session, &self.connection, account, statements);
             let late = |_| Error::new(ErrorKind::Unknown, "the database did not answer in time");
-            timeout_at(deadline, work).await.map_err(late)??;
+            let found = timeout_at(deadline, catch_panic(ErrorKind::Unknown, work)).await.map_err(late)??;
             self.release((session, opened));
-            Ok(())
+            Ok(found)
         };
-        let result: Result<(), Error> = call.await;
+        let result: Result<_, Error> = call.await;
         let (operation, outcome) = (job.name(), if result.is_ok() { "ok" } else { "error" });
         metrics::counter!("keystead_database_calls_total", "operation" => operation, "result" => outcome)
             .increment(1);
@@ -253,6 +285,8 @@ impl Pool {
         let address = self.address.as_ref().map_err(Error::clone)?;
         let address = Address { user: user.to_owned(), password: password.clone(), ..address.clone() };
         let result = match self.connection.dialect() {
+            #[cfg(test)]
+            _ if address.options.contains_key("fake") => fake::connect(address).await,
             Dialect::Postgres => {
                 Box::pin(postgres::connect(address, &self.connection, &self.catalog_turn)).await
             }
@@ -261,12 +295,20 @@ impl Pool {
         result.map_err(|error| {
             let is_refused = error.has_code(&["28P01", "28000", "1045", "1698"]);
             let kind = if is_refused { ErrorKind::LoginRefused } else { ErrorKind::NoEffect };
-            Error { kind, ..error }.context("failed to connect")
+            Error { kind, message: tls::explain(error.message), ..error }.context("failed to connect")
         })
     }
 }
 
 async fn in_time<T>(login: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
     let late = "got no session in time; check the database, or raise max_open_connections";
-    timeout(SESSION_TIMEOUT, login).await.map_err(|_| Error::no_effect(late))?
+    timeout(SESSION_TIMEOUT, catch_panic(ErrorKind::NoEffect, login))
+        .await
+        .map_err(|_| Error::no_effect(late))?
+}
+
+/// Turns a panic into an error. The server chooses which code of a library runs, as for its login method.
+async fn catch_panic<T>(kind: ErrorKind, call: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
+    let text = "the driver cannot handle an answer of the database; check that the user has a supported login method";
+    AssertUnwindSafe(call).catch_unwind().await.unwrap_or_else(|_| Err(Error::new(kind, text)))
 }

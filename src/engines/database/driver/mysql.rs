@@ -1,13 +1,14 @@
 //! Sessions with MySQL and MariaDB. Their statements about users have no transactions.
 
 use std::{
+    collections::BTreeSet,
     sync::atomic::{AtomicBool, Ordering::Relaxed},
     time::Duration,
 };
 
 use mysql_async::{Conn, DriverError, OptsBuilder, Row, SslOpts, prelude::Queryable};
 
-use super::{Account, Address, Connection, Error, ErrorKind, Reply, Session, tls};
+use super::{Account, Address, Connection, Error, ErrorKind, Login, Reply, Session, tls};
 use crate::secret::SecretString;
 
 /// Makes the server give up in time, and read strings as [`super::sql`] writes them.
@@ -71,18 +72,20 @@ impl Mysql {
     /// Logs once if MySQL does not show the sessions of other users.
     async fn warn_if_sessions_are_hidden(&mut self) {
         static HAS_WARNED: AtomicBool = AtomicBool::new(false);
-        // This table needs the same right. MariaDB skips the comment.
-        let result = self.run("/*!50700 SELECT 1 FROM information_schema.INNODB_TRX LIMIT 1 */").await;
-        if result.is_err_and(|error| error.has_code(&[RIGHT_MISSING])) && !HAS_WARNED.swap(true, Relaxed) {
+        if !HAS_WARNED.load(Relaxed) && matches!(self.missing_right().await, Ok(Some(_))) {
+            HAS_WARNED.store(true, Relaxed);
             let server = self.0.opts().ip_or_hostname();
-            tracing::warn!(server, "sessions of revoked users stay open; grant PROCESS to the vault's user");
+            tracing::warn!(
+                server,
+                "sessions of revoked users may stay open; grant PROCESS to the vault's user"
+            );
         }
     }
 
     /// Returns the hosts of a user, with no other right than `CREATE USER`.
-    async fn probe_hosts(&mut self, account: &Account) -> Result<Vec<String>, Error> {
+    async fn probe_hosts(&mut self, account: &Account, seen: &[String]) -> Result<Vec<String>, Error> {
         let mut hosts = Vec::new();
-        for host in &account.hosts {
+        for host in BTreeSet::from_iter(account.hosts.iter().chain(seen)) {
             // Without options, this changes nothing.
             match self.run(&format!("ALTER USER {}@{}", quote(&account.name), quote(host))).await {
                 Err(error) if error.has_code(&NO_SUCH_USER) => {}
@@ -110,18 +113,23 @@ impl Session for Mysql {
         })
     }
 
-    fn find<'a>(&'a mut self, account: &'a Account) -> Reply<'a, Vec<String>> {
+    fn find<'a>(&'a mut self, account: &'a Account, ids: &'a [String]) -> Reply<'a, Vec<Login>> {
         Box::pin(async move {
             let name = quote(&account.name);
             let hosts = match self.column(&format!("SELECT Host FROM mysql.user WHERE User = {name}")).await {
-                Err(error) if error.has_code(&SELECT_DENIED) => self.probe_hosts(account).await?,
+                Err(error) if error.has_code(&SELECT_DENIED) => self.probe_hosts(account, ids).await?,
                 result => result?,
             };
-            Ok(hosts.iter().map(|host| format!("{name}@{}", quote(host))).collect())
+            let login = |host: String| Login {
+                quoted: format!("{name}@{}", quote(&host)),
+                id: host,
+                is_locked: false,
+            };
+            Ok(hosts.into_iter().map(login).collect())
         })
     }
 
-    fn close_sessions<'a>(&'a mut self, name: &'a str) -> Reply<'a, bool> {
+    fn close_sessions<'a>(&'a mut self, name: &'a str, _: &'a [String]) -> Reply<'a, bool> {
         Box::pin(async move {
             let name = quote(name);
             let query =
@@ -140,6 +148,21 @@ impl Session for Mysql {
             }
             self.warn_if_sessions_are_hidden().await;
             Ok(!ids.is_empty())
+        })
+    }
+
+    fn missing_right(&mut self) -> Reply<'_, Option<&'static str>> {
+        Box::pin(async {
+            // This table needs the right PROCESS, too.
+            match self.run("SELECT 1 FROM information_schema.INNODB_TRX LIMIT 1").await {
+                Err(error) if error.has_code(&[RIGHT_MISSING]) => Ok(Some(
+                    "The vault's user lacks the right PROCESS, so it cannot see the sessions of revoked users, and \
+                     they may stay open. Grant it PROCESS, and CONNECTION_ADMIN (in MariaDB: CONNECTION ADMIN).",
+                )),
+                Err(error) if error.kind == ErrorKind::Unknown => Err(error),
+                // Not every server that speaks this protocol has the table.
+                _ => Ok(None),
+            }
         })
     }
 

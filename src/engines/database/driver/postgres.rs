@@ -4,10 +4,10 @@ use std::{error::Error as _, sync::Arc, time::Duration};
 
 use postgres_protocol::escape::{escape_identifier, escape_literal};
 use tokio::{sync::Semaphore, task::AbortHandle};
-use tokio_postgres::{Client, Config, SimpleQueryMessage, error::Severity};
+use tokio_postgres::{Client, Config, SimpleQueryMessage, config::TargetSessionAttrs, error::Severity};
 use tokio_postgres_rustls::MakeRustlsConnect;
 
-use super::{Account, Address, Connection, Error, ErrorKind, Reply, Session, tls};
+use super::{Account, Address, Connection, Error, ErrorKind, Login, Reply, Session, tls};
 use crate::secret::{SecretString, random_array};
 
 /// Starts a transaction that the server gives up in time, and whose strings have no escapes.
@@ -21,6 +21,14 @@ const IGNORED_OPTIONS: &str = "client_encoding default_query_exec_mode descripti
     prefer_simple_protocol sslsni statement_cache_capacity statement_cache_mode";
 /// The errors of a transaction that has collided with another. "tuple concurrently updated" is XX000.
 const CONFLICTS: [&str; 3] = ["XX000", "40001", "40P01"];
+const TERMINATE: &str = "SELECT pg_catalog.pg_terminate_backend(pid) FROM pg_catalog.pg_stat_activity";
+/// Selects the statement that revokes the privilege in a row of `pg_shdepend`.
+const REVOKE_ON_OBJECT: &str = "SELECT 'REVOKE ALL ON ' || CASE classid::regclass::text WHEN 'pg_class' THEN 'TABLE' \
+    WHEN 'pg_proc' THEN 'ROUTINE' ELSE (pg_catalog.pg_identify_object(classid, objid, 0)).type END || ' ' || \
+    (pg_catalog.pg_identify_object(classid, objid, 0)).identity || ' FROM ' || refobjid::regrole::text";
+/// The condition for those rows whose object is in the database of the session, or in all databases.
+const IS_LOCAL_PRIVILEGE: &str = "deptype = 'a' AND classid <> 'pg_default_acl'::regclass::oid AND dbid IN \
+    (0, (SELECT oid FROM pg_catalog.pg_database WHERE datname = pg_catalog.current_database()))";
 const DIVISION_BY_ZERO: &str = "22012";
 const HAS_DEPENDENT_OBJECTS: &str = "2BP01";
 const LOCK_TIMEOUT: &str = "55P03";
@@ -40,7 +48,16 @@ pub(super) async fn connect(
     catalog_turn: &Arc<Semaphore>,
 ) -> Result<Box<dyn Session>, Error> {
     let (ssl_mode, tls) = tls::for_postgres(&mut address, connection)?;
-    let (client, socket) = config(address)?.ssl_mode(ssl_mode).connect(MakeRustlsConnect::new(tls)).await?;
+    let tls = MakeRustlsConnect::new(tls);
+    let prefers_standby =
+        address.options.get("target_session_attrs").is_some_and(|kind| kind == "prefer-standby");
+    let mut config = config(address)?;
+    let (client, socket) = match config.ssl_mode(ssl_mode).connect(tls.clone()).await {
+        Err(_) if prefers_standby => {
+            config.target_session_attrs(TargetSessionAttrs::Any).connect(tls).await?
+        }
+        result => result?,
+    };
     let socket_task = tokio::spawn(socket).abort_handle();
     Ok(Box::new(Postgres { client, socket_task, catalog_turn: Arc::clone(catalog_turn) }))
 }
@@ -51,7 +68,11 @@ fn config(mut address: Address) -> Result<Config, Error> {
     address.options.entry("host".to_owned()).or_insert_with(|| "localhost".to_owned());
     for (name, value) in &address.options {
         let name = if name == "database" { "dbname" } else { name };
-        let value = if name == "target_session_attrs" && value == "primary" { "read-write" } else { value };
+        let value = match (name, value.as_str()) {
+            ("target_session_attrs", "primary") => "read-write",
+            ("target_session_attrs", "standby" | "prefer-standby") => "read-only",
+            (_, value) => value,
+        };
         let value = value.replace('\\', r"\\").replace('\'', r"\'").replace(' ', r"\ ");
         if CLIENT_OPTIONS.split(' ').any(|known| known == name) {
             keywords += &format!(" {name}='{value}'");
@@ -73,9 +94,17 @@ fn config(mut address: Address) -> Result<Config, Error> {
 }
 
 impl Postgres {
+    /// Returns the first column of a result.
+    async fn column(&self, query: &str) -> Result<Vec<String>, Error> {
+        let first = |message| match message {
+            SimpleQueryMessage::Row(row) => Some(row.try_get(0).ok()?.unwrap_or_default().to_owned()),
+            _ => None,
+        };
+        Ok(self.client.simple_query(query).await?.into_iter().filter_map(first).collect())
+    }
+
     async fn has_rows(&self, query: &str) -> Result<bool, Error> {
-        let messages = self.client.simple_query(query).await?;
-        Ok(messages.iter().any(|message| matches!(message, SimpleQueryMessage::Row(_))))
+        Ok(!self.column(query).await?.is_empty())
     }
 
     /// `COMMIT` is sent on its own, so statements that arrive after the call has ended change nothing.
@@ -95,29 +124,67 @@ impl Postgres {
     ///
     /// `DROP OWNED` would also drop its tables. So if it owns any, the statement before divides by zero.
     async fn statements_to_revoke_all(&self, role: &str) -> Result<Vec<SecretString>, Error> {
-        let id = format!("{}::regrole::oid", escape_literal(role));
+        let id = id_of(role);
         let dependencies = format!(
-            "SELECT 1 FROM pg_catalog.pg_shdepend WHERE refobjid = {id} AND refclassid = 'pg_authid'::regclass::oid"
+            "FROM pg_catalog.pg_shdepend WHERE refobjid = {id} AND refclassid = 'pg_authid'::regclass::oid"
         );
-        let mut statements = Vec::new();
-        if self.has_rows(&format!("{dependencies} LIMIT 1")).await? {
-            if !self.has_rows(&format!("SELECT 1 WHERE pg_catalog.pg_has_role({id}, 'USAGE')")).await? {
-                statements.push(format!("GRANT {role} TO CURRENT_USER").into());
-            }
-            let owned =
-                format!("{dependencies} AND deptype = 'o' AND classid <> 'pg_default_acl'::regclass::oid");
-            statements.push(format!("SELECT 1 / (NOT EXISTS ({owned}))::int; DROP OWNED BY {role}").into());
+        if !self.has_rows(&format!("SELECT 1 {dependencies} LIMIT 1")).await? {
+            return Ok(Vec::new());
         }
-        Ok(statements)
+        let owned = format!(
+            "SELECT 1 {dependencies} AND deptype = 'o' AND classid <> 'pg_default_acl'::regclass::oid"
+        );
+        let mut statements = vec![format!("SELECT 1 / (NOT EXISTS ({owned}))::int")];
+        if self.has_rows(&format!("SELECT 1 WHERE pg_catalog.pg_has_role({id}, 'USAGE')")).await? {
+            statements.push(format!("DROP OWNED BY {role}"));
+        } else if self
+            .has_rows("SELECT 1 FROM pg_catalog.pg_roles WHERE rolname = CURRENT_USER AND rolinherit")
+            .await?
+        {
+            statements.push(format!("{}; DROP OWNED BY {role}", self.statements_to_join(role).await?));
+        } else {
+            // With NOINHERIT, no membership permits `DROP OWNED`.
+            let query = format!("{REVOKE_ON_OBJECT} {dependencies} AND {IS_LOCAL_PRIVILEGE}");
+            statements.extend(self.column(&query).await?);
+        }
+        Ok(vec![statements.join("; ").into()])
     }
 
-    /// Runs a query with the rights of a user. The right `CREATEROLE` is enough for that.
-    async fn has_rows_as_member(&self, name: &str, query: &str) -> Result<bool, Error> {
-        let role = escape_identifier(name);
-        let result = self.has_rows(&format!("{BEGIN}; GRANT {role} TO CURRENT_USER; {query}")).await;
-        self.client.batch_execute("ROLLBACK").await?;
-        result.map_err(|error| error.context("grant pg_signal_backend to the vault's user"))
+    /// Returns statements that make the vault's user a member of a role. `CREATEROLE` is enough for them.
+    ///
+    /// Memberships cannot form a cycle. So the role first leaves each group that leads to the vault's user.
+    async fn statements_to_join(&self, role: &str) -> Result<String, Error> {
+        let cycles = format!(
+            "SELECT 'REVOKE ' || roleid::regrole::text || ' FROM ' || member::regrole::text \
+             FROM pg_catalog.pg_auth_members JOIN pg_catalog.pg_roles ON pg_roles.oid = roleid \
+             WHERE member = {} AND NOT rolsuper AND pg_catalog.pg_has_role(roleid, CURRENT_USER, 'MEMBER')",
+            id_of(role)
+        );
+        let mut statements = self.column(&cycles).await?;
+        statements.push(format!("GRANT {role} TO CURRENT_USER"));
+        Ok(statements.join("; "))
     }
+
+    /// Returns statements that close the sessions of a role with its own rights. The caller rolls them back.
+    async fn statements_to_close_as(&self, role: &str) -> Result<String, Error> {
+        let join = self.statements_to_join(role).await?;
+        // The search path keeps the role's own functions and operators from running.
+        Ok(format!(
+            "{join}; SET LOCAL search_path = pg_catalog; SET LOCAL ROLE {role}; {TERMINATE} WHERE usesysid = {}",
+            id_of(role)
+        ))
+    }
+
+    async fn close_sessions_as(&self, role: &str) -> Result<bool, Error> {
+        let result = self.has_rows(&format!("{BEGIN}; {}", self.statements_to_close_as(role).await?)).await;
+        self.client.batch_execute("ROLLBACK").await?;
+        result
+    }
+}
+
+/// Returns an expression for the object id of a role with this quoted name.
+fn id_of(role: &str) -> String {
+    format!("{}::regrole::oid", escape_literal(role))
 }
 
 /// Whether a statement needs no turn. These hash passwords, which takes most of the time.
@@ -149,24 +216,36 @@ impl Session for Postgres {
         })
     }
 
-    fn find<'a>(&'a mut self, account: &'a Account) -> Reply<'a, Vec<String>> {
+    fn find<'a>(&'a mut self, account: &'a Account, _: &'a [String]) -> Reply<'a, Vec<Login>> {
         Box::pin(async move {
             let name = escape_literal(&account.name);
-            let exists =
-                self.has_rows(&format!("SELECT 1 FROM pg_catalog.pg_roles WHERE rolname = {name}")).await?;
-            Ok(Vec::from_iter(exists.then(|| escape_identifier(&account.name))))
+            let query = format!(
+                "SELECT oid::text || ' ' || rolcanlogin::text FROM pg_catalog.pg_roles WHERE rolname = {name}"
+            );
+            let rows = self.column(&query).await?;
+            let login = |row: &String| {
+                let (id, can_log_in) = row.split_once(' ').unwrap_or_default();
+                Login {
+                    quoted: escape_identifier(&account.name),
+                    id: id.to_owned(),
+                    is_locked: can_log_in == "false",
+                }
+            };
+            Ok(rows.iter().map(login).collect())
         })
     }
 
-    fn close_sessions<'a>(&'a mut self, name: &'a str) -> Reply<'a, bool> {
+    fn close_sessions<'a>(&'a mut self, name: &'a str, ids: &'a [String]) -> Reply<'a, bool> {
         Box::pin(async move {
-            let query = format!(
-                "SELECT pg_catalog.pg_terminate_backend(pid) FROM pg_catalog.pg_stat_activity WHERE usename = {}",
-                escape_literal(name)
-            );
+            let mut query = format!("{TERMINATE} WHERE usename = {}", escape_literal(name));
+            // The sessions of a dropped role have no name.
+            for id in ids {
+                query += &format!(" OR (usename IS NULL AND usesysid::text = {})", escape_literal(id));
+            }
             match self.has_rows(&query).await {
                 Err(error) if error.has_code(&[INSUFFICIENT_PRIVILEGE]) => {
-                    self.has_rows_as_member(name, &query).await
+                    let closed = self.close_sessions_as(&escape_identifier(name)).await;
+                    closed.map_err(|error| error.context("grant pg_signal_backend to the vault's user"))
                 }
                 result => result,
             }
@@ -179,12 +258,8 @@ impl Session for Postgres {
             match self.execute(&[alter.clone().into()]).await {
                 // The user has logged in again, and blocks its role. One message leaves it no time for that.
                 Err(error) if error.has_code(&[LOCK_TIMEOUT]) => {
-                    let close_and_alter = format!(
-                        "SAVEPOINT member; GRANT {role} TO CURRENT_USER; \
-                         SELECT pg_catalog.pg_terminate_backend(pid) FROM pg_catalog.pg_stat_activity \
-                         WHERE usesysid = {}::regrole::oid; ROLLBACK TO member; {alter}",
-                        escape_literal(role)
-                    );
+                    let close = self.statements_to_close_as(role).await?;
+                    let close_and_alter = format!("SAVEPOINT member; {close}; ROLLBACK TO member; {alter}");
                     self.execute(&[close_and_alter.into()]).await
                 }
                 result => result,

@@ -74,14 +74,16 @@ pub fn render(texts: &[String], values: &Values<'_>, dialect: Dialect) -> Result
     Ok(statements)
 }
 
-/// Returns `%`, and each host in `'{{name}}'@'host'`.
+/// Returns `%`, and each host in `'{{name}}'@'host'`. For a procedure, it adds the usual local hosts.
 pub fn hosts(texts: &[String]) -> Vec<String> {
     let text = decode(texts).join(";");
     let hosts = text.split("name}}").skip(1).filter_map(|rest| {
         let host = rest.trim_start_matches(QUOTES).trim_start().strip_prefix('@')?.trim_start_matches(QUOTES);
         host.split(|character: char| character.is_whitespace() || "'\"`;,".contains(character)).next()
     });
-    std::collections::BTreeSet::from_iter(hosts.chain(["%"])).into_iter().map(str::to_owned).collect()
+    let has_call = text.split(|character| !is_word(character)).any(|word| word.eq_ignore_ascii_case("CALL"));
+    let usual = if has_call { vec!["%", "localhost", "127.0.0.1", "::1"] } else { vec!["%"] };
+    std::collections::BTreeSet::from_iter(hosts.chain(usual)).into_iter().map(str::to_owned).collect()
 }
 
 /// As in Vault, each text can be a JSON list of texts, and can be in Base64.

@@ -96,6 +96,16 @@ pub fn for_mysql(address: &mut Address, connection: &Connection) -> Result<(Opti
     Ok((Some(options), mode == "preferred" && !has_certificates))
 }
 
+/// Replaces the error of a handshake by one with a remedy, if the cause is a limit of rustls.
+pub fn explain(message: String) -> String {
+    if !message.contains("UnsupportedCertVersion") {
+        return message;
+    }
+    "the server has an X.509 version 1 certificate, which is not supported; issue it again with an extension such as \
+     subjectAltName"
+        .to_owned()
+}
+
 fn settings(connection: &Connection) -> ClientTls {
     let text = |text: &str| (!text.is_empty()).then(|| text.to_owned());
     let both = || text(connection.tls_certificate_key.expose());

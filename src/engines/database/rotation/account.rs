@@ -49,7 +49,7 @@ pub struct Account {
     pub schedule: Schedule,
     /// Whether automatic rotation is disabled.
     pub is_paused: bool,
-    /// Time at which a static role was created without a rotation.
+    /// Time at which a static role was created without a rotation, or got its password from a client.
     pub imported_ms: Option<u64>,
     pub rotated_ms: Option<u64>,
     /// Time of the next rotation by the schedule.
@@ -121,12 +121,27 @@ impl Account {
         self.rotated_ms.or(self.imported_ms)
     }
 
+    /// Returns the time of the last rotation, or that at which a client has supplied the password.
+    ///
+    /// Vault Secrets Operator recognizes static credentials by this time.
+    pub fn password_since_ms(&self) -> Option<u64> {
+        if self.password.is_empty() { None } else { self.known_since_ms() }
+    }
+
     /// Changes the schedule. The same one again leaves the next rotation where it is.
     pub fn set_schedule(&mut self, schedule: Schedule, now_ms: u64) {
         if schedule != self.schedule {
             let start_ms = self.known_since_ms().filter(|_| schedule.period_s > 0).unwrap_or(now_ms);
             (self.due_ms, self.schedule) = (schedule.next_ms(start_ms), schedule);
         }
+    }
+
+    /// Forgets an unfinished rotation, whose password was meant for another server.
+    pub fn abandon_rotation(&mut self) {
+        self.pending = None;
+        self.request = None;
+        self.retry_ms = None;
+        self.failure = None;
     }
 
     /// Returns why the last rotation failed, if the vault will try again.

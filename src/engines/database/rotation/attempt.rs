@@ -27,8 +27,9 @@ use super::{
 };
 use crate::{
     engines::database::{
+        connection::Connection,
         credentials,
-        driver::{Dialect, ErrorKind, Pool},
+        driver::{Dialect, ErrorKind, Pool, server_id},
     },
     framework::{
         EngineRequest, MountView, NamedRecord,
@@ -56,6 +57,8 @@ pub type Outcome = Result<Vec<String>, String>;
 #[derive(Clone)]
 struct Call {
     id: [u8; 16],
+    /// The [`server_id`] of the database.
+    server: String,
     /// The value of [`Account::unsettled_until_ms`] without this call.
     unsettled_until_ms: u64,
     result: Result<Vec<String>, CallError>,
@@ -93,8 +96,11 @@ pub fn rotate(
     account.retry_ms = Some(view.now_ms() / 1_000 * 1_000);
     account.save(view)?;
     root::update_connection(account, None, view)?;
+    let server = server_id(&change.pool.connection);
     let call = call_until(Instant::now() + CALL_TIMEOUT, Box::pin(change.apply()));
-    Err(view.commit_and_call(async move { Call { id, unsettled_until_ms, result: call.await, _lock: lock } }))
+    Err(view.commit_and_call(async move {
+        Call { id, server, unsettled_until_ms, result: call.await, _lock: lock }
+    }))
 }
 
 fn lock(account: &Account, view: &mut MountView) -> Result<Lock, ApiError> {
@@ -134,6 +140,14 @@ fn finish(account: &mut Account, call: Call, view: &mut MountView) -> Result<Out
     };
     if !matches!(call.result, Err(CallError::Unknown(_))) {
         account.unsettled_until_ms = call.unsettled_until_ms;
+    }
+    if Connection::load(&account.connection, view)?.is_some_and(|now| server_id(&now) != call.server) {
+        // The password stays pending, so the task sets it on the present server.
+        return fail(
+            account,
+            &ApiError::invalid("the connection got another address during the rotation"),
+            view,
+        );
     }
     match call.result {
         Ok(warnings) => {

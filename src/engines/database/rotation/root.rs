@@ -8,7 +8,7 @@ use super::{
 use crate::{
     engines::database::{
         connection::Connection,
-        driver::{Pool, server_id},
+        driver::{Pool, login_name, server_id},
         failure,
     },
     framework::{EngineRequest, MountView, NamedRecord},
@@ -65,12 +65,37 @@ pub fn update_connection(
 
 /// Returns the names and users of the connections with the address of the connection `name`.
 pub fn users_of_same_server(name: &str, view: &mut MountView) -> Result<Vec<(String, String)>, ApiError> {
-    let (address, mut found) = (server_id(&Connection::require(name, view)?), Vec::new());
+    users_of_server(&server_id(&Connection::require(name, view)?), view)
+}
+
+fn users_of_server(address: &str, view: &mut MountView) -> Result<Vec<(String, String)>, ApiError> {
+    let mut found = Vec::new();
     for entry in view.list(Connection::FOLDER)? {
         let pool = Pool::of(&entry.name, view)?;
         found.extend((server_id(&pool.connection) == address).then(|| (entry.name, pool.user().to_owned())));
     }
     Ok(found)
+}
+
+/// Refuses a connection if a static role would then rotate the password with which a connection logs in.
+fn check_conflicts(name: &str, connection: &Connection, view: &mut MountView) -> Result<(), ApiError> {
+    let user = login_name(connection);
+    let mut accounts =
+        vec![Account::load(name, &connection.username, view)?, Account::load(name, &user, view)?];
+    for (other, other_user) in users_of_server(&server_id(connection), view)? {
+        accounts.push(Account::load(&other, &user, view)?);
+        // The static roles of a connection move with it.
+        accounts.push(Account::load(name, &other_user, view)?);
+    }
+    for account in accounts {
+        if let Owner::Role(role) = account.owner {
+            return Err(ApiError::invalid(format!(
+                "the static role {role:?} rotates the password of the user {:?}; give each connection a user of its own",
+                account.username
+            )));
+        }
+    }
+    Ok(())
 }
 
 /// Applies the write of a connection to its account, before it is verified and saved. Returns a warning.
@@ -86,12 +111,13 @@ pub fn config_written(
         window_s: new.rotation_window.0,
     };
     schedule.check(view.now_ms())?;
-    let mut account = Account::load(name, &new.username, view)?;
-    if let Owner::Role(role) = &account.owner {
-        return Err(ApiError::invalid(format!(
-            "the static role {role:?} rotates the password of this user; give the connection a user of its own"
-        )));
+    let has_moved = old.is_none_or(|old| server_id(old) != server_id(new));
+    if has_moved || old.is_some_and(|old| old.username != new.username || login_name(old) != login_name(new))
+    {
+        check_conflicts(name, new, view)?;
     }
+    let mut account = Account::load(name, &new.username, view)?;
+    new.next_password.clone_from(&account.pending);
     let mut warning = None;
     match old.filter(|old| old.username == new.username) {
         Some(old) if old.password.ct_eq(new.password.expose()) => {}
@@ -105,13 +131,20 @@ pub fn config_written(
             let text = "The rotated password was kept. To replace it, write with verify_connection=true.";
             warning = Some(text.to_owned());
         }
-        Some(_) => (account.password, account.rotated_ms) = (new.password.clone(), None),
+        Some(_) => {
+            account.password = new.password.clone();
+            account.rotated_ms = None;
+            // The result of a rotation in progress must not replace this password.
+            account.call = [0; 16];
+            if has_moved {
+                account.abandon_rotation();
+            }
+        }
         None => {
             config_deleted(name, view)?;
             account.password = new.password.clone();
         }
     }
-    new.next_password.clone_from(&account.pending);
     (account.owner, account.is_paused) = (Owner::Root, new.disable_automated_rotation);
     account.set_schedule(schedule, view.now_ms());
     account.save(view).map(|()| warning)

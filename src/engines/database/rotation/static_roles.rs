@@ -9,7 +9,6 @@ use super::{
 };
 use crate::{
     engines::database::{
-        check_name,
         connection::Connection,
         failure,
         roles::{Role, Statements, check_credential},
@@ -61,7 +60,7 @@ impl NamedRecord for StaticRole {
 
     fn show(&self, view: &mut MountView) -> Result<Map<String, Value>, ApiError> {
         let (account, mut data) = (self.account(view)?, self.to_json());
-        show(&mut data, "last_vault_rotation", account.rotated_ms.map(rfc3339));
+        show(&mut data, "last_vault_rotation", account.password_since_ms().map(rfc3339));
         show(&mut data, "last_rotation_error", account.error());
         Ok(data)
     }
@@ -157,7 +156,6 @@ pub fn write(
     view: &mut MountView,
 ) -> HandlerResult {
     let name = request.param("name");
-    check_name(name)?;
     if Role::load(name, view)?.is_some() {
         return Err(ApiError::invalid("Role and Static Role names must be unique"));
     }
@@ -171,6 +169,9 @@ pub fn write(
     }
     if let Some(password) = fields.password.filter(|password| !password.is_empty()) {
         if account.rotated_ms.is_none() {
+            if account.imported_ms.is_some() && !account.password.ct_eq(password.expose()) {
+                account.imported_ms = Some(view.now_ms());
+            }
             account.password = password;
         } else if role.disable_automated_rotation {
             return Err(ApiError::invalid(
@@ -228,7 +229,6 @@ fn unfinished(reason: &str) -> String {
 
 pub fn read_credentials(request: &EngineRequest<'_>, _: NoFields, view: &mut MountView) -> HandlerResult {
     let name = request.param("name");
-    check_name(name)?;
     let role =
         StaticRole::find(request, view)?.ok_or_else(|| ApiError::invalid(format!("unknown role: {name}")))?;
     check_allowed(name, &Connection::require(&role.db_name, view)?)?;
@@ -243,7 +243,7 @@ pub fn read_credentials(request: &EngineRequest<'_>, _: NoFields, view: &mut Mou
         ["username", "rotation_period", "rotation_schedule", "rotation_window"].contains(&name.as_str())
     });
     show(&mut data, "ttl", Some(change_ms.saturating_sub(now_ms).div_ceil(1_000)));
-    show(&mut data, "last_vault_rotation", account.rotated_ms.map(rfc3339));
+    show(&mut data, "last_vault_rotation", account.password_since_ms().map(rfc3339));
     data.insert("password".to_owned(), account.password.expose().into());
     let doubt = if account.password.is_empty() {
         Some("The password is unknown until its first rotation.")
