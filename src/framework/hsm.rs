@@ -12,7 +12,7 @@ use super::MountView;
 use crate::{
     logical::{ApiError, KeyErrorCode},
     seal::KeyHsm,
-    state::Preparation,
+    state::{Preparation, is_preparing_public, preparing_client},
 };
 
 /// The task that destroys keys in an HSM. The name of the HSM and the ids of the keys follow.
@@ -38,7 +38,15 @@ pub fn work<T: Send + Sync + 'static>(
 ) -> Result<Preparation, ApiError> {
     let hsm = find(name, view)?;
     let used = Arc::clone(&hsm);
-    Ok(Preparation::new(async move { hsm.run(move || work(&used)).await? }))
+    Ok(Preparation::new(async move { run(&hsm, move || work(&used)).await? }))
+}
+
+/// Runs `work` in the queue of an HSM, when the client of the calling preparation has its turn.
+pub async fn run<T: Send + 'static>(
+    hsm: &KeyHsm,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, ApiError> {
+    Ok(hsm.run(&preparing_client(), is_preparing_public(), work).await?)
 }
 
 /// Checks the name of an HSM that a client has chosen for a new key.

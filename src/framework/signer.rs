@@ -75,7 +75,7 @@ impl Signer {
     ) -> Result<T, ApiError> {
         let signer = self.clone();
         match &self.hsm {
-            Some(hsm) => hsm.run(move || work(&signer)).await?,
+            Some(hsm) => hsm::run(hsm, move || work(&signer)).await?,
             None => run_on_cpu(CpuQueue::KeyOperations, &preparing_client(), move || work(&signer)).await?,
         }
     }

@@ -145,6 +145,12 @@ pub enum KeyErrorCode {
     Unavailable,
 }
 
+impl From<keystead_limits::QueueFull> for ApiError {
+    fn from(error: keystead_limits::QueueFull) -> Self {
+        Self::Busy(error.to_string())
+    }
+}
+
 impl ApiError {
     /// The error 403 for a request without a token, or with one for other client addresses.
     pub fn unauthenticated() -> Self {

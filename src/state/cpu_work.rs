@@ -5,7 +5,7 @@ use std::{
     thread::available_parallelism,
 };
 
-use super::fair_queue::FairQueue;
+use super::FairQueue;
 use crate::logical::ApiError;
 
 /// A kind of CPU-heavy work. Each has its own queue, so that no kind waits for another.

@@ -43,11 +43,17 @@ type Pool = ([u8; 16], bool, String);
 
 tokio::task_local! {
     static CLIENT: String;
+    static IS_PUBLIC: bool;
 }
 
 /// Returns `address:port` of the client for which the calling preparation runs. Empty for a task.
 pub fn preparing_client() -> String {
     CLIENT.try_with(String::clone).unwrap_or_default()
+}
+
+/// Whether the calling preparation runs for a route that needs no token.
+pub fn is_preparing_public() -> bool {
+    IS_PUBLIC.try_with(|is_public| *is_public).unwrap_or_default()
 }
 
 type Value = Box<dyn Any + Send + Sync>;
@@ -152,7 +158,8 @@ impl Preparation {
     pub async fn run(mut self, client: &str) -> Result<Prepared, ApiError> {
         self.admit(client)?;
         let late = |_| ApiError::Busy("the request needed too long to prepare; try again".to_owned());
-        let value = timeout(TIMEOUT, CLIENT.scope(client.to_owned(), self.work)).await.map_err(late)??;
+        let work = CLIENT.scope(client.to_owned(), IS_PUBLIC.scope(self.is_public, self.work));
+        let value = timeout(TIMEOUT, work).await.map_err(late)??;
         Ok(Prepared { value, reads: self.reads, mount: self.mount })
     }
 }

@@ -13,17 +13,14 @@ use std::{
 };
 
 use bytes::Bytes;
+use keystead_limits::{FairQueue, Permit};
 use keystead_raft::{Consensus, OLDEST_LEVEL};
 use keystead_storage::{
     Check, Child, EncryptedState, FolderKey, RecordKey, RequestId, Safety, StorageError, Txn, Version, Write,
 };
 use metrics::Counter;
 
-use super::{
-    Preparation,
-    fair_queue::{FairQueue, Permit},
-    preparation::Prepared,
-};
+use super::{Preparation, preparation::Prepared};
 use crate::{
     barrier::{Barrier, MountId, OpenValueError, RecordType},
     logical::{
@@ -105,7 +102,7 @@ impl ListingPermit {
     /// # Errors
     /// [`ApiError::Busy`] if too many listings wait.
     pub async fn wait(client: &str) -> Result<Self, ApiError> {
-        LONG_LISTINGS.acquire(client).await.map(Self)
+        Ok(Self(LONG_LISTINGS.acquire(client).await?))
     }
 }
 

@@ -137,7 +137,7 @@ impl KeyOperation {
                 while !jobs.is_empty() && !outputs.last().is_some_and(ends_batch) {
                     let slice: Vec<_> = jobs.drain(..slice_len.min(jobs.len())).collect();
                     outputs.extend(match &hsm {
-                        Some(hsm) => hsm.run(|| run_jobs(slice)).await?,
+                        Some(hsm) => hsm::run(hsm, || run_jobs(slice)).await?,
                         None => {
                             let work = || wiping_stack::<SLOW_STACK_BYTES, _>(|| run_jobs(slice));
                             run_on_cpu(CpuQueue::KeyOperations, &preparing_client(), work).await?

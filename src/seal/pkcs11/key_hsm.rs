@@ -9,10 +9,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use keystead_keys::{Error, Hsm, HsmCipher, HsmPublicKey, HsmScheme, KeyType, Secret};
+use keystead_limits::{FairQueue, Permit, QueueFull};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
-use tokio::sync::Semaphore;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
 use super::GENERATE_TIMEOUTS;
 use super::connector::{ConnectError, Connector};
@@ -24,8 +24,6 @@ use crate::config::KeyHsmConfig;
 use crate::seal::SealError;
 use crate::secret::random_array;
 
-/// Maximum number of requests that wait for one HSM. Further ones fail immediately.
-const MAX_WAITING: usize = 512;
 /// Number of times that a failed login is repeated before an outage begins.
 const LOGIN_RETRIES: u32 = 3;
 /// Time after a failure in which no new process is started for the same reason.
@@ -51,8 +49,7 @@ impl KeyHsms {
                     program: program.to_owned(),
                     refused: RefusedPin::of_key_hsm(data_dir, &config.name),
                 },
-                waiting: Semaphore::new(MAX_WAITING),
-                running: Arc::new(Semaphore::new(config.max_parallel)),
+                turns: Turns::new(config.max_parallel),
                 idle: Mutex::default(),
                 login: tokio::sync::Mutex::default(),
                 outage: Mutex::default(),
@@ -84,14 +81,37 @@ impl std::fmt::Debug for KeyHsms {
 pub struct KeyHsm {
     name: String,
     connector: Connector,
-    waiting: Semaphore,
-    running: Arc<Semaphore>,
+    turns: Turns,
     /// Helper processes that are logged in, and that no request uses.
     idle: Mutex<Vec<Connection>>,
     /// Held during a login, so that a wrong PIN is tried only once.
     login: tokio::sync::Mutex<()>,
     /// Time and reason of the last failure of the whole HSM. `None` after a successful call.
     outage: Mutex<Option<(Instant, String)>>,
+}
+
+/// The queues of an HSM, in which client addresses take turns.
+struct Turns {
+    all: Arc<FairQueue>,
+    /// Requests without a token wait here first. So a flood of them, even from many addresses or
+    /// through the same proxy, occupies only half of the HSM, and no place of other requests.
+    public: Arc<FairQueue>,
+}
+
+impl Turns {
+    fn new(max_parallel: usize) -> Self {
+        Self { all: FairQueue::new(max_parallel), public: FairQueue::new(max_parallel.div_ceil(2)) }
+    }
+
+    async fn wait(
+        &self,
+        client: &str,
+        is_public: bool,
+        limit: Duration,
+    ) -> Result<(Permit, Option<Permit>), QueueFull> {
+        let public = if is_public { Some(self.public.acquire_within(client, limit).await?) } else { None };
+        Ok((self.all.acquire_within(client, limit).await?, public))
+    }
 }
 
 /// A helper process that is logged in.
@@ -113,6 +133,8 @@ impl KeyHsm {
 
     /// Waits for a turn, and runs `work` on a separate thread. There it can call the methods of [`Hsm`].
     ///
+    /// `client` is an `address:port`, and `is_public` says that its request needs no token.
+    ///
     /// # Errors
     /// [`Error::Unavailable`] if the HSM is busy for too long.
     ///
@@ -120,16 +142,16 @@ impl KeyHsm {
     /// Work that has started runs to its end.
     pub async fn run<T: Send + 'static>(
         &self,
+        client: &str,
+        is_public: bool,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Error> {
         let busy = || {
             self.count("queue", "unavailable");
             Error::Unavailable(self.connector.with_name("too many requests are waiting; try again"))
         };
-        let waiting = self.waiting.try_acquire().map_err(|_| busy())?;
-        let turn = timeout(self.connector.config.timeout, Arc::clone(&self.running).acquire_owned()).await;
-        let turn = turn.ok().and_then(Result::ok).ok_or_else(busy)?;
-        drop(waiting);
+        let turn =
+            self.turns.wait(client, is_public, self.connector.config.timeout).await.map_err(|_| busy())?;
         let result = tokio::task::spawn_blocking(move || {
             let _turn = turn;
             work()
@@ -290,5 +312,32 @@ impl Hsm for KeyHsm {
 
     fn sign(&self, id: &[u8], scheme: HsmScheme, input: &[u8]) -> Result<Vec<u8>, Error> {
         Ok(self.output(self.call("sign", id, ObjectCall::Sign(scheme, input.to_vec()))?)?.to_vec())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::future::join_all;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn flood_delays_another_request_by_two_calls_at_most() {
+        const CALL: Duration = Duration::from_millis(10);
+        for (flooder, is_public) in [("10.0.0.1:1", true), ("10.0.0.2:1", false)] {
+            let turns = Turns::new(1);
+            let call = async |client, is_public| {
+                let started = Instant::now();
+                let _turn = turns.wait(client, is_public, Duration::from_secs(60)).await?;
+                let waited = started.elapsed();
+                sleep(CALL).await;
+                Ok::<_, QueueFull>(waited)
+            };
+            let (_, waited) = tokio::join!(join_all((0..700).map(|_| call(flooder, is_public))), async {
+                sleep(CALL / 2).await;
+                call("10.0.0.1:2", false).await
+            });
+            assert!(waited.unwrap() <= 2 * CALL);
+        }
     }
 }

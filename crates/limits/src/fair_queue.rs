@@ -6,16 +6,15 @@
 
 use std::{
     collections::{HashMap, VecDeque},
-    net::IpAddr,
+    net::{IpAddr, SocketAddr},
     sync::Arc,
     time::Duration,
 };
 
-use keystead_limits::{FairPermit, FairSemaphore, client_network};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use crate::logical::{ApiError, client_address};
+use crate::{FairPermit, FairSemaphore, client_network};
 
 /// Maximum number of waiting requests, of all clients.
 const MAX_WAITING: usize = 4_096;
@@ -23,6 +22,11 @@ const MAX_WAITING: usize = 4_096;
 const MAX_WAITING_PER_ADDRESS: usize = 512;
 /// Maximum time that a request waits.
 const MAX_WAIT: Duration = Duration::from_secs(30);
+
+/// A request got no turn in a [`FairQueue`].
+#[derive(Debug, thiserror::Error)]
+#[error("too many requests of this kind at once; try again")]
+pub struct QueueFull;
 
 /// A semaphore with `permits` and a queue of waiting requests. Client addresses take turns.
 pub struct FairQueue {
@@ -89,19 +93,23 @@ impl FairQueue {
     /// Waits for a permit. `client` is the client's `address:port`. Client addresses take turns.
     ///
     /// # Errors
-    /// [`ApiError::Busy`] if too many requests wait, or for too long.
+    /// If too many requests wait, or for too long.
     ///
     /// # Cancel safety
     /// A dropped future leaves the queue.
-    pub async fn acquire(self: &Arc<Self>, client: &str) -> Result<Permit, ApiError> {
+    pub async fn acquire(self: &Arc<Self>, client: &str) -> Result<Permit, QueueFull> {
         self.acquire_within(client, MAX_WAIT).await
     }
 
     /// Like [`acquire`](Self::acquire), with another time limit.
-    pub async fn acquire_within(self: &Arc<Self>, client: &str, limit: Duration) -> Result<Permit, ApiError> {
-        let busy = || ApiError::Busy("too many requests of this kind at once; try again".to_owned());
-        let address = client_address::ip(client).map(client_network);
-        let _waiting: FairPermit = self.waiting.try_acquire(address, 1).map_err(|_| busy())?;
+    pub async fn acquire_within(
+        self: &Arc<Self>,
+        client: &str,
+        limit: Duration,
+    ) -> Result<Permit, QueueFull> {
+        let address =
+            client.parse::<SocketAddr>().ok().map(|client| client_network(client.ip().to_canonical()));
+        let _waiting: FairPermit = self.waiting.try_acquire(address, 1).map_err(|_| QueueFull)?;
         let (sender, permit) = oneshot::channel();
         {
             let mut state = self.state.lock();
@@ -117,7 +125,7 @@ impl FairQueue {
         }
         match tokio::time::timeout(limit, permit).await {
             Ok(Ok(permit)) => Ok(permit),
-            _ => Err(busy()),
+            _ => Err(QueueFull),
         }
     }
 }
