@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use keystead_chaos::{Builder, Cluster, wait};
+use keystead_chaos::{Cluster, skip, softhsm, wait};
 use serde_json::{Value, json};
 
 use crate::common::one_node;
@@ -14,21 +14,40 @@ use crate::common::one_node;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The folders of `tests/fixtures`.
-const RELEASES: [&str; 2] = ["6e1e4078", "0.1.0"];
+const RELEASES: [&str; 3] = ["6e1e4078", "0.1.0", "ca240d78"];
 
 fn file(release: &str, name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures").join(release).join(name)
 }
 
-/// One node with the settings of `make.py`.
-fn builder() -> Builder {
-    one_node().configure(|_, config| config.lines.push("max_lease_ttl = \"876000h\"".to_owned()))
+fn unpack(release: &str, name: &str, to: &Path) {
+    let archive = flate2::read::GzDecoder::new(File::open(file(release, name)).unwrap());
+    tar::Archive::new(archive).unpack(to).unwrap();
+}
+
+/// Prepares one node with the settings and the HSM of `make.py`.
+async fn prepare(release: &str) -> Cluster {
+    let cluster = one_node().prepare().await.unwrap();
+    cluster.at(0).configure(|config| {
+        config.lines.push("max_lease_ttl = \"876000h\"".to_owned());
+        if file(release, "softhsm.tar.gz").exists() {
+            let Some(module) = softhsm::module() else { return skip("SoftHSM is not installed") };
+            let tokens = softhsm::Tokens::new(cluster.directory()).unwrap();
+            unpack(release, "softhsm.tar.gz", &tokens.store());
+            config.environment.push(("SOFTHSM2_CONF".into(), tokens.conf().display().to_string()));
+            config.lines.push(format!(
+                "key_hsm \"pkcs11\" {{\n name = \"main\"\n lib = {module:?}\n token_label = \"fixture\"\n pin = \"1234\"\n}}"
+            ));
+        }
+    });
+    cluster
 }
 
 #[tokio::test]
 async fn snapshot_of_an_earlier_release_is_restored() {
     for release in RELEASES {
-        let cluster = builder().start().await.unwrap();
+        let cluster = prepare(release).await;
+        cluster.at(0).start().await.unwrap();
         let path = file(release, "vault.snap").display().to_string();
         let restored = cluster.cli(0).run(&["operator", "raft", "snapshot", "restore", &path]).await.unwrap();
         assert_eq!(restored.code, 0, "{}", restored.stderr);
@@ -39,9 +58,8 @@ async fn snapshot_of_an_earlier_release_is_restored() {
 #[tokio::test]
 async fn data_directory_of_an_earlier_release_is_opened() {
     for release in RELEASES {
-        let cluster = builder().prepare().await.unwrap();
-        let archive = flate2::read::GzDecoder::new(File::open(file(release, "data.tar.gz")).unwrap());
-        tar::Archive::new(archive).unpack(cluster.at(0).data_dir()).unwrap();
+        let cluster = prepare(release).await;
+        unpack(release, "data.tar.gz", &cluster.at(0).data_dir());
         cluster.at(0).start().await.unwrap();
         unseal_and_use(&cluster, release).await;
     }
@@ -62,8 +80,17 @@ async fn unseal_and_use(cluster: &Cluster, release: &str) {
         assert!(contains(&data, expected), "{path}: {data} does not contain {expected}");
     }
     for write in fixture["writes"].as_array().into_iter().flatten() {
-        let response = put(write["path"].as_str().unwrap(), write["body"].clone()).await.json();
+        let path = write["path"].as_str().unwrap();
+        if path.contains("-hsm") && softhsm::module().is_none() {
+            continue;
+        }
+        let response = put(path, write["body"].clone()).await.json();
         assert!(contains(&response, &write["response"]), "{write} is answered with {response}");
+    }
+    if let Some(lease_id) = fixture.get("database_lease") {
+        // The database is gone, so the revocation gets as far as the connection.
+        let errors = put("sys/leases/revoke", json!({ "lease_id": lease_id })).await.errors();
+        assert!(errors.contains("failed to connect"), "{errors}");
     }
     assert_eq!(node.put("team/app", &json!({ "n": 4 })).await.unwrap(), 4);
     let unwrapped = put("sys/wrapping/unwrap", json!({ "token": text("wrapping_token") })).await;
