@@ -315,3 +315,52 @@ async fn lost_response_does_not_issue_a_second_certificate() {
     assert_refused(&admin, "issue/a", json!({ "common_name": "a.org" }), "its response was lost").await;
     assert_eq!(leader.list("pki/certs/").await.unwrap().len(), 2, "the root and one leaf");
 }
+
+#[tokio::test]
+async fn patterns_ranges_and_uris_are_checked_by_their_meaning() {
+    let node = leader();
+    let admin = start(&node).await;
+    let cases = json!([
+        [{ "allowed_ip_sans_cidr": "10.0.0.0/8" }, "ip_sans", "10.1.1.1", "8.8.8.8 ::ffff:8.8.8.8", "not allowed"],
+        [{ "cn_validations": "disabled" }, "common_name", "x*.a.org", "*a.org x*.evil.org", "not allowed"],
+        [{ "enforce_hostnames": true }, "common_name", "x*y.a.org", "web-*.a.org xn--0.a.org", "not allowed"],
+        [{}, "uri_sans", "spiffe://td/a%20b urn:a:b http://u@[::1]:80/ a", "a://td/%zz http://[::1 ://x http://a..b/", "valid URI"],
+    ]);
+    for case in cases.as_array().unwrap() {
+        let [field, allowed, refused, reason] = [1, 2, 3, 4].map(|at| case[at].as_str().unwrap());
+        write_role(&admin, &case[0]).await;
+        for name in allowed.split(' ') {
+            let issued = data(&admin, "issue/a", json!({ field: name })).await;
+            assert!(inspect(&issued, |read| read.subject_alternative_name().unwrap().is_some()), "{name}");
+        }
+        for name in refused.split(' ') {
+            assert_refused(&admin, "issue/a", json!({ field: name }), reason).await;
+            assert_refused(&admin, "sign/a", in_csr(&json!({ field: name })), reason).await;
+        }
+    }
+    assert_refused(&admin, "roles/b", json!({ "not_after_bound": "forbid" }), "not supported").await;
+}
+
+#[tokio::test]
+async fn wildcard_does_not_pass_an_excluded_name() {
+    let node = leader();
+    let admin = start(&node).await;
+    let ca = json!({ "common_name": "B Root", "key_type": "ec", "issuer_name": "b", "excluded_dns_domains": "secret.a.org" });
+    data(&admin, "root/generate/internal", ca).await;
+    for name in ["*.a.org", "S*.a.org"] {
+        assert_refused(&admin, "issuer/b/issue/a", json!({ "common_name": name }), "is excluded").await;
+    }
+    data(&admin, "issuer/b/issue/a", json!({ "alt_names": "*.b.a.org,x*.a.org" })).await;
+}
+
+#[tokio::test]
+async fn request_of_consul_without_a_subject_is_signed() {
+    let node = leader();
+    let admin = start(&node).await;
+    let request = in_csr(&json!({ "uri_sans": "spiffe://id.consul" }));
+    for use_csr_values in [false, true] {
+        let fields = with(request.clone(), &json!({ "use_csr_values": use_csr_values }));
+        let signed = data(&admin, "root/sign-intermediate", fields).await;
+        assert!(inspect(&signed, |read| read.is_ca() && read.subject_alternative_name().unwrap().is_some()));
+    }
+}

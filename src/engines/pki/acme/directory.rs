@@ -77,7 +77,7 @@ impl<'a> Directory<'a> {
         let mut names = AltNames::default();
         match identifier {
             Identifier::Dns(name) if self.role.allows_name(name) => names.dns.push(name.clone()),
-            Identifier::Ip(ip) if self.role.allow_ip_sans => names.ips.push(*ip),
+            Identifier::Ip(ip) if self.role.allows_ip(*ip) => names.ips.push(*ip),
             _ => {
                 return Kind::RejectedIdentifier
                     .fail(format!("the role of this directory does not allow {identifier}"));

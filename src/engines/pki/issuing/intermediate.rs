@@ -66,7 +66,12 @@ pub fn sign(request: &EngineRequest<'_>, fields: SignFields, view: &mut MountVie
         }
     };
     authority.check_constraints(&names)?;
-    ensure!(template.subject != Subject::default().to_der(), "a CA needs a subject; set common_name");
+    // RFC 5280 demands a subject, but Consul's built-in CA cannot send one.
+    if template.subject == Subject::default().to_der() {
+        warnings.push(
+            "This CA has no subject, so some programs refuse its certificates. Set common_name.".to_owned(),
+        );
+    }
     template.usages |= KeyUsages::KeyCertSign;
     let key_id = hex::decode(fields.skid.replace([':', '-', ' '], ""));
     let key_id = key_id.map_err(|_| invalid!("cannot parse requested SKID value as hex"))?;

@@ -117,6 +117,7 @@ impl Names {
         let count = dns.len() + emails.len() + ips.len() + uris.len() + others.len() + self.user_ids.len();
         ensure!(count <= MAX_NAMES, "a certificate can have at most {MAX_NAMES} names");
         for list in [dns, emails] {
+            list.retain(|name| !name.is_empty());
             list.sort_unstable();
             list.dedup();
         }

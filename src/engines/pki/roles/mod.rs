@@ -22,7 +22,7 @@ use crate::{
         Operation::{Delete, List, Patch, Read, Update},
         ResponseBody,
         fields::Ttl,
-        record::record,
+        record::{Added, record},
         settings::settings,
     },
     state::Cacheable,
@@ -46,7 +46,7 @@ settings! {
         allow_wildcard_certificates: bool = true,
         /// Allows localhost and localdomain. The default is true.
         allow_localhost: bool = true,
-        /// Allows every IP address. The default is true.
+        /// Allows IP addresses. The default is true.
         allow_ip_sans: bool = true,
         /// Allows every host name and mail address.
         allow_any_name: bool,
@@ -131,9 +131,13 @@ settings! {
         generate_lease: bool,
         /// Has no effect.
         sent allow_token_displayname: bool => |_| Some(false),
+        /// Ranges of the allowed IP addresses, such as 10.0.0.0/8. By default, all are allowed.
+        allowed_ip_sans_cidr: Added<Vec<String>> => |role| Some(&role.allowed_ip_sans_cidr).filter(|ranges| ranges.is_stored()),
+        /// Not supported. A client's not_after is always limited by max_ttl.
+        sent not_after_bound: String,
     }
 }
-record!(Role);
+record!(Role, added { allowed_ip_sans_cidr: 6 });
 
 impl NamedRecord for Role {
     const FOLDER: &'static [&'static str] = &[FOLDER];
@@ -171,6 +175,16 @@ fn write(request: &EngineRequest<'_>, mut fields: RoleFields, view: &mut MountVi
     {
         role.policy_identifiers = policies;
     }
+    for range in role.allowed_ip_sans_cidr.iter() {
+        ensure!(
+            range.parse::<ipnet::IpNet>().is_ok(),
+            "allowed_ip_sans_cidr needs ranges such as 10.0.0.0/8, not {range:?}"
+        );
+    }
+    ensure!(
+        matches!(fields.not_after_bound.as_deref(), None | Some("" | "permit" | "ttl-limited")),
+        "this not_after_bound is not supported; limit the lifetime with max_ttl"
+    );
     role.complete()?;
     let mut warnings = Vec::from_iter(role.fit_to_issuer(view)?);
     if role.generate_lease {

@@ -1,8 +1,15 @@
 //! Which names a role allows. The rules are the same for names in a CSR and in fields.
 
+use std::net::IpAddr;
+
+use ipnet::IpNet;
+
 use super::Role;
 use crate::{
-    engines::pki::{issuing::Names, x509::der},
+    engines::pki::{
+        issuing::Names,
+        x509::{der, is_uri},
+    },
     logical::{ApiError, glob_matches},
 };
 
@@ -39,6 +46,9 @@ impl Role {
                 "IP Subject Alternative Names are not allowed in this role, but was provided {given}"
             ));
         }
+        for ip in &alternative.ips {
+            ensure!(self.allows_ip(*ip), "the IP address \"{ip}\" is not allowed in this role");
+        }
         let source = if names.are_from_csr { "CSR" } else { "the API" };
         alternative.uris.iter().try_for_each(|uri| self.check_uri(uri, source))?;
         for id in &names.user_ids {
@@ -49,6 +59,14 @@ impl Role {
             );
         }
         Ok(())
+    }
+
+    /// Whether the role allows an IP address.
+    pub fn allows_ip(&self, ip: IpAddr) -> bool {
+        let contains =
+            |range: &String| range.parse::<IpNet>().is_ok_and(|range| range.contains(&ip.to_canonical()));
+        self.allow_ip_sans
+            && (self.allowed_ip_sans_cidr.is_empty() || self.allowed_ip_sans_cidr.iter().any(contains))
     }
 
     /// Whether the role allows a host name, a wildcard or a mail address.
@@ -69,7 +87,7 @@ impl Role {
         {
             return false;
         }
-        if self.enforce_hostnames && host_name(&host.replace('*', "x")).is_none() {
+        if self.enforce_hostnames && host != "*" && host_name(host).is_none() {
             return false;
         }
         let is_below = |domain: &str| {
@@ -106,10 +124,7 @@ impl Role {
             matches_any(&self.allowed_uri_sans, uri),
             "URI Subject Alternative Names were provided via {source} which are not valid for this role"
         );
-        ensure!(
-            uri.bytes().all(|byte| byte.is_ascii_graphic()),
-            "the provided URI Subject Alternative Name {uri:?} is not a valid URI"
-        );
+        ensure!(is_uri(uri), "the provided URI Subject Alternative Name {uri:?} is not a valid URI");
         Ok(())
     }
 
@@ -125,13 +140,14 @@ impl Role {
     }
 }
 
-/// Returns a host name in ASCII (RFC 1123, RFC 3492), if it is one. It can begin with `*.`.
+/// Returns a host name in ASCII (RFC 1123, RFC 3492), if it is one. Its first label can have one `*`.
 pub fn host_name(name: &str) -> Option<String> {
     const MAX_BYTES: usize = 253;
     if name.chars().count() > MAX_BYTES {
         return None;
     }
     let encode = |label: &str| match label.is_ascii() {
+        true if label.strip_prefix("xn--").is_some_and(|rest| idna::punycode::decode(rest).is_none()) => None,
         true => Some(label.to_owned()),
         false => idna::punycode::encode_str(label).map(|encoded| format!("xn--{encoded}")),
     };
@@ -141,7 +157,14 @@ pub fn host_name(name: &str) -> Option<String> {
             && label.trim_matches('-') == label
             && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
     };
-    let labels = ascii.strip_prefix("*.").unwrap_or(&ascii);
+    let is_wildcard = |label: &str| {
+        let parts = label.split_once('*').map(<[&str; 2]>::from);
+        parts.is_some_and(|parts| parts.iter().all(|part| part.is_empty() || is_label(part)))
+    };
+    let labels = match ascii.split_once('.') {
+        Some((first, rest)) if is_wildcard(first) => rest,
+        _ => &ascii,
+    };
     let is_valid =
         ascii.len() <= MAX_BYTES && labels.strip_suffix('.').unwrap_or(labels).split('.').all(is_label);
     is_valid.then_some(ascii)

@@ -8,6 +8,7 @@ use super::{
     AltNames, Certificate, Extension, der,
     names::{DNS, EMAIL, IP, URI, ip_bytes, parse_ip},
 };
+use crate::logical::glob_matches;
 
 /// The names that a CA is permitted to sign, or those that are excluded.
 #[derive(Clone, Default)]
@@ -63,7 +64,10 @@ impl Certificate {
     /// Checks names against the constraints of this CA. The error says which name is outside of them.
     pub fn check_constraints(&self, names: &AltNames) -> Result<(), String> {
         let Self { permitted, excluded, .. } = self;
-        check("DNS name", &names.dns, &permitted.dns, &excluded.dns, |name, domain| is_in(name, domain))?;
+        check("DNS name", &names.dns, &[], &excluded.dns, |name, domain| {
+            is_in(name, domain) || covers(name, domain)
+        })?;
+        check("DNS name", &names.dns, &permitted.dns, &[], |name, domain| is_in(name, domain))?;
         check("IP address", &names.ips, &permitted.ips, &excluded.ips, |ip, ips| {
             ips.contains(&ip.to_canonical())
         })?;
@@ -93,6 +97,13 @@ fn check<N: std::fmt::Display, R: std::fmt::Display>(
         }
     }
     Ok(())
+}
+
+/// Whether a name with a wildcard is valid for this host.
+fn covers(name: &str, host: &str) -> bool {
+    let [name, host] = [name, host].map(|text| text.trim_end_matches('.').to_ascii_lowercase());
+    let parts = name.split_once('.').zip(host.split_once('.'));
+    parts.is_some_and(|((pattern, base), (label, domain))| base == domain && glob_matches(pattern, label))
 }
 
 /// Whether a host is `domain` or below it. With a leading dot, it must be below it.

@@ -20,7 +20,7 @@ pub use self::{
     certificate::Certificate,
     constraints::Subtrees,
     extension::Extension,
-    names::{AltNames, Name, Subject},
+    names::{AltNames, Name, Subject, is_uri},
     public_key::PublicKey,
     request::Csr,
     template::{Issued, Template},

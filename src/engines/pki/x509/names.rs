@@ -1,6 +1,6 @@
 //! Subjects and alternative names.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv6Addr};
 
 use x509_cert::der::{
     Decode, Tagged,
@@ -38,14 +38,19 @@ pub struct Name {
     pub serial_number: String,
     /// Each `UID`.
     pub user_ids: Vec<String>,
+    /// Whether one of these parts is left out, because it cannot be decoded.
+    pub is_damaged: bool,
 }
 
 impl Name {
     pub(super) fn new(name: &X509Name<'_>) -> Self {
-        let values = |oid: ObjectIdentifier| -> Vec<String> {
+        let mut is_damaged = false;
+        let mut values = |oid: ObjectIdentifier| -> Vec<String> {
             name.iter_attributes()
                 .filter(|part| part.attr_type().as_bytes() == oid.as_bytes())
                 .map(text)
+                .inspect(|text| is_damaged |= text.is_none())
+                .flatten()
                 .collect()
         };
         Self {
@@ -53,16 +58,57 @@ impl Name {
             common_name: values(rfc4519::CN).pop().unwrap_or_default(),
             serial_number: values(rfc4519::SERIAL_NUMBER).pop().unwrap_or_default(),
             user_ids: values(rfc4519::UID),
+            is_damaged,
         }
     }
 }
 
-fn text(part: &AttributeTypeAndValue<'_>) -> String {
-    let is_wide = matches!(part.attr_value().tag(), asn1_rs::Tag::BmpString);
-    match is_wide.then(|| BmpString::from_ucs2(part.as_slice())) {
-        Some(Ok(wide)) => wide.to_string(),
-        _ => String::from_utf8_lossy(part.as_slice()).into_owned(),
+/// Decodes a part of a name. `None` if its bytes do not fit its type.
+fn text(part: &AttributeTypeAndValue<'_>) -> Option<String> {
+    let bytes = part.as_slice();
+    match part.attr_value().tag() {
+        asn1_rs::Tag::BmpString => BmpString::from_ucs2(bytes).ok().map(|wide| wide.to_string()),
+        // OpenSSL and Go read this type as ISO 8859-1.
+        asn1_rs::Tag::T61String => Some(bytes.iter().copied().map(char::from).collect()),
+        asn1_rs::Tag::UniversalString => {
+            bytes.chunks(4).map(|wide| char::from_u32(u32::from_be_bytes(wide.try_into().ok()?))).collect()
+        }
+        _ => String::from_utf8(bytes.to_vec()).ok(),
     }
+}
+
+/// Whether a text is a URI reference (RFC 3986). Go programs cannot parse a certificate with another.
+pub fn is_uri(text: &str) -> bool {
+    let is_escape = |rest: &str| rest.get(..2).is_some_and(|digits| hex::decode(digits).is_ok());
+    if !text.bytes().all(|byte| byte.is_ascii_graphic()) || !text.split('%').skip(1).all(is_escape) {
+        return false;
+    }
+    let is_scheme = |scheme: &str| scheme.starts_with(char::is_alphabetic) && has_only(scheme, "+-.");
+    let rest = match text.split_once(':') {
+        Some((scheme, rest)) if is_scheme(scheme) => rest,
+        Some((start, _)) if !start.contains(['/', '?', '#']) => return false,
+        _ => text,
+    };
+    rest.strip_prefix("//").and_then(|rest| rest.split(['/', '?', '#']).next()).is_none_or(is_authority)
+}
+
+fn is_authority(text: &str) -> bool {
+    let (user, server) = text.rsplit_once('@').unwrap_or(("", text));
+    let (host, port) = match server.rsplit_once(':') {
+        Some(parts) if !server.ends_with(']') => parts,
+        _ => (server, ""),
+    };
+    let is_label = |label: &str| !label.is_empty() && has_only(label, "-_~!$&'()*+,;=");
+    let is_host = match host.strip_prefix('[').and_then(|host| host.strip_suffix(']')) {
+        Some(address) => address.parse::<Ipv6Addr>().is_ok(),
+        None => host.is_empty() || host.split('.').all(is_label),
+    };
+    is_host && has_only(user, "-._~!$&'()*+,;=:%@") && port.bytes().all(|byte| byte.is_ascii_digit())
+}
+
+/// Whether a text has only letters, digits and these other characters.
+fn has_only(text: &str, others: &str) -> bool {
+    text.chars().all(|character| character.is_ascii_alphanumeric() || others.contains(character))
 }
 
 /// A subject that is being written.

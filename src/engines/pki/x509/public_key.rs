@@ -14,6 +14,8 @@ use x509_parser::{
 
 use crate::logical::ApiError;
 
+const ECDSA_WITH_SHA1: &str = "1.2.840.10045.4.1";
+
 /// A public key.
 #[derive(Clone)]
 pub struct PublicKey {
@@ -87,7 +89,7 @@ impl PublicKey {
 }
 
 /// Returns the algorithm with this identifier, if it is supported.
-fn signature_algorithm(identifier: &AlgorithmIdentifier<'_>) -> Option<SignatureAlgorithm> {
+pub(super) fn signature_algorithm(identifier: &AlgorithmIdentifier<'_>) -> Option<SignatureAlgorithm> {
     if identifier.algorithm == oid::OID_PKCS1_RSASSAPSS {
         let parameters = RsaSsaPssParams::try_from(identifier.parameters.as_ref()?).ok()?;
         let hashes = [
@@ -98,8 +100,12 @@ fn signature_algorithm(identifier: &AlgorithmIdentifier<'_>) -> Option<Signature
         let used = &parameters.hash_algorithm()?.algorithm;
         return hashes.iter().find(|(oid, _)| oid == used).map(|(_, hash)| RsaPss(*hash));
     }
+    if identifier.algorithm.to_id_string() == ECDSA_WITH_SHA1 {
+        return Some(Ecdsa(Sha1));
+    }
     let algorithms = [
         (oid::OID_PKCS1_SHA1WITHRSA, Rsa(Sha1)),
+        (oid::OID_SHA1_WITH_RSA, Rsa(Sha1)),
         (oid::OID_PKCS1_SHA256WITHRSA, Rsa(Sha256)),
         (oid::OID_PKCS1_SHA384WITHRSA, Rsa(Sha384)),
         (oid::OID_PKCS1_SHA512WITHRSA, Rsa(Sha512)),

@@ -14,7 +14,8 @@ use super::{
     AltNames, Extension, Name, PublicKey,
     der::{self, Tag},
     extension::Usages,
-    parse_all,
+    is_uri, parse_all,
+    public_key::signature_algorithm,
 };
 use crate::{framework::Signer, logical::ApiError};
 
@@ -66,12 +67,23 @@ impl Csr {
         {
             return Err(malformed("it requests an extension twice"));
         }
+        if csr.subject.is_damaged {
+            return Err(malformed("a text in its subject does not fit its string type"));
+        }
+        if let Some(uri) = csr.names.uris.iter().find(|uri| !is_uri(uri)) {
+            return Err(malformed(&format!("{uri:?} is not a valid URI")));
+        }
         let key = &csr.public_key;
         ensure!(
             !key.kind.is_empty(),
             "the key of the CSR is not supported; use RSA, P-256, P-384, P-521 or Ed25519"
         );
         ensure!(key.kind != "rsa" || key.bits >= 2048, "RSA keys < 2048 bits are unsafe and not supported");
+        ensure!(
+            signature_algorithm(&read.signature_algorithm).is_some(),
+            "the signature algorithm {} of the CSR is not supported; sign it with SHA-256",
+            read.signature_algorithm.algorithm
+        );
         ensure!(
             key.verifies(&read.signature_algorithm, info.raw, &read.signature_value.data),
             "request signature invalid"
