@@ -202,3 +202,18 @@ async fn tidy_revokes_and_then_deletes_an_idle_account() {
     }
     assert!(!stored(&node).contains(&"eab".to_owned()));
 }
+
+#[tokio::test]
+async fn repeated_request_does_not_write_its_order_again() {
+    let node = server().await;
+    let client = Client::new(&node).registered().await;
+    let names = (0..100).map(|number| json!({ "type": "dns", "value": format!("{number:a>60}.test") }));
+    let order = client.post("new-order", &json!({ "identifiers": Vec::from_iter(names) }).to_string()).await;
+    let written_bytes = async || {
+        client.post(order["authorizations"][0].as_str().unwrap(), r#"{"status":"deactivated"}"#).await;
+        let entry = node.replica.proposals.lock().pop().unwrap();
+        bincode::encode_to_vec(entry, bincode::config::standard()).unwrap().len()
+    };
+    let first = written_bytes().await;
+    assert!(written_bytes().await + 6_000 < first, "{first}");
+}

@@ -228,13 +228,14 @@ pub(super) fn update(
         return Kind::Unauthorized.fail("the URL is that of another account");
     }
     let fields = if message.payload.is_empty() { AccountFields::default() } else { message.fields()? };
-    if let Some(contacts) = fields.contact {
+    if let Some(contacts) = fields.contact.filter(|contacts| *contacts != account.contacts) {
         account.contacts = check_contacts(contacts)?;
+        account.save(view)?;
     }
     if fields.status.as_deref() == Some("deactivated") {
         account.set_status(AccountStatus::Deactivated, view.now_ms());
+        account.save(view)?;
     }
-    account.save(view)?;
     Ok(account.response(directory))
 }
 

@@ -132,8 +132,11 @@ pub(super) fn update_authorization(
         if status != "deactivated" {
             return Kind::Malformed.fail("a client can only set the status deactivated");
         }
-        order.authorizations[index].is_deactivated = true;
-        order.save(view)?;
+        // An order can be large, and a client can repeat this small request without end.
+        if !order.authorizations[index].is_deactivated {
+            order.authorizations[index].is_deactivated = true;
+            order.save(view)?;
+        }
     } else if let Some(method) = order.authorizations[index].overdue(view.now_ms()) {
         check(&directory.server, &account, &mut order, index, method, REQUEST_WAIT, view)?;
     }
