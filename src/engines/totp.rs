@@ -2,6 +2,7 @@
 
 use std::sync::LazyLock;
 
+use bincode::{Decode, Encode};
 use percent_encoding::percent_decode_str;
 use serde_json::{Map, Value};
 use totp_rs::{Secret, Totp};
@@ -54,7 +55,7 @@ static DESCRIPTION: LazyLock<Description> = LazyLock::new(|| Description {
         route("keys/{name}", &[Update], Access::Token, writes(write))
             .omitted(Omitted::Reset)
             .returns_private_key(),
-        route("keys/{name}", &[Delete], Access::Token, writes(Key::delete)),
+        route("keys/{name}", &[Delete], Access::Token, writes(delete)),
         route("code/{name}", &[Read], Access::Token, reads(current_code)),
         route("code/{name}", &[Update], Access::Token, writes(check_code)),
     ],
@@ -63,6 +64,11 @@ static DESCRIPTION: LazyLock<Description> = LazyLock::new(|| Description {
 impl Engine for TotpEngine {
     fn description(&self) -> &'static Description {
         &DESCRIPTION
+    }
+
+    /// Deletes [`UsedCodes`] that have expired. The name of the task is the path of the record.
+    fn run_task(&self, task: &[&str], view: &mut MountView) -> Result<(), ApiError> {
+        view.delete(task)
     }
 }
 
@@ -100,6 +106,17 @@ settings! {
 }
 record!(Key);
 
+/// The field `used` of a deleted key, for the case that the key is written again.
+#[derive(Default, Encode, Decode)]
+struct UsedCodes(Vec<(SecretString, u64)>);
+record!(UsedCodes);
+
+impl UsedCodes {
+    const FOLDER: &str = "used-codes";
+    /// The first feature level whose nodes know the record and its task.
+    const LEVEL: u32 = 6;
+}
+
 impl NamedRecord for Key {
     const FOLDER: &'static [&'static str] = &["key"];
 
@@ -116,7 +133,11 @@ struct CodeFields {
 
 fn write(request: &EngineRequest<'_>, mut fields: KeyFields, view: &mut MountView) -> HandlerResult {
     // Writing the same key again must not make its used codes valid.
-    let mut key = Key { used: Key::find(request, view)?.unwrap_or_default().used, ..Key::default() };
+    let used = match Key::find(request, view)? {
+        Some(old) => old.used,
+        None => view.get::<UsedCodes>(&[UsedCodes::FOLDER, request.param("name")])?.unwrap_or_default().0,
+    };
+    let mut key = Key { used, ..Key::default() };
     key.merge(&mut fields);
     let (mut base32, url) = (fields.key.take().unwrap_or_default(), fields.url.take().unwrap_or_default());
     let generates = fields.generate.unwrap_or_default();
@@ -136,6 +157,17 @@ fn write(request: &EngineRequest<'_>, mut fields: KeyFields, view: &mut MountVie
     key.save(&name, view)?;
     view.after_commit(move || tracing::info!(mount, name, "stored a TOTP key"));
     Ok(response)
+}
+
+fn delete(request: &EngineRequest<'_>, _: NoFields, view: &mut MountView) -> HandlerResult {
+    let used = Key::find(request, view)?.unwrap_or_default().used;
+    let expires_ms = used.iter().map(|(_, expires_s)| expires_s.saturating_mul(1_000)).max().unwrap_or(0);
+    if expires_ms > view.now_ms() && view.feature_level() >= UsedCodes::LEVEL {
+        let path = [UsedCodes::FOLDER, request.param("name")];
+        view.put(&path, &UsedCodes(used))?;
+        view.schedule(expires_ms, &path)?;
+    }
+    Key::delete(request, NoFields, view)
 }
 
 fn current_code(request: &EngineRequest<'_>, _: NoFields, view: &mut MountView) -> HandlerResult {

@@ -88,3 +88,16 @@ async fn code_is_valid_once_and_only_in_its_periods() {
         assert!(!is_valid(&spelling).await, "{spelling}");
     }
 }
+
+#[tokio::test]
+async fn used_code_stays_used_after_its_key_is_deleted() {
+    let node = leader();
+    let key = r#"{"key":"MFRGGZDFMZTWQ2LK"}"#;
+    node.write("sys/mounts/totp", r#"{"type":"totp"}"#).await.unwrap();
+    node.write("totp/keys/a", key).await.unwrap();
+    let code = node.data("totp/code/a").await.to_string();
+    node.write("totp/code/a", &code).await.unwrap();
+    node.call(crate::logical::Operation::Delete, "totp/keys/a", "{}").await.unwrap();
+    node.write("totp/keys/a", key).await.unwrap();
+    assert!(node.write("totp/code/a", &code).await.unwrap_err().to_string().contains("code already used"));
+}
