@@ -54,6 +54,7 @@ pub use seal::google::{GoogleCredentials, GoogleKmsConfig};
 pub use seal::key_hsm::KeyHsmConfig;
 pub use seal::key_service::{AwsCredentials, AwsKmsConfig, TransitConfig};
 pub use seal::secret_source::SecretSource;
+pub use seal::secret_source::is_secret_variable;
 pub use seal::static_key::{StaticKey, StaticSealConfig};
 pub use seal::{
     DEFAULT_KEY_LABEL, DEFAULT_SEAL_TIMEOUT, DISABLED_SUFFIX, FileSealConfig, OaepHash, Pkcs11Config,

@@ -1,9 +1,11 @@
 //! Secrets of a seal, such as a PIN or a token: given as text, or as the file that contains them.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use parking_lot::Mutex;
 use zeroize::Zeroizing;
 
 use crate::{
@@ -33,6 +35,27 @@ impl fmt::Debug for SecretSource {
 /// Maximum size of a file in bytes.
 const MAX_FILE_LEN: u64 = 16 * 1024;
 
+/// The variables of this process that its configuration has named with `env://`.
+static REFERENCED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+
+/// Whether the vault may read a secret from this environment variable.
+///
+/// The variables of other programs, such as the password of an HSM vendor's client, do not count.
+#[must_use]
+pub fn is_secret_variable(name: &str) -> bool {
+    const OWN: [&str; 5] = ["KEYSTEAD_", "VAULT_", "BAO_", "KES_", "MINIO_KES_"];
+    const WORDS: [&str; 7] = ["BYTES", "JWT", "KEY", "PASSWORD", "PIN", "SECRET", "TOKEN"];
+    const OTHERS: &str = "AWS_ACCESS_KEY_ID AWS_SECRET_ACCESS_KEY AWS_SESSION_TOKEN AWS_CONTAINER_AUTHORIZATION_TOKEN \
+        AZURE_CLIENT_CERTIFICATE_PASSWORD AZURE_CLIENT_SECRET GOOGLE_CREDENTIALS HSM_PIN IDENTITY_HEADER";
+    // This one usually has a path, which Google's own PKCS#11 module needs.
+    let has_document = name == "GOOGLE_APPLICATION_CREDENTIALS"
+        && std::env::var(name).is_ok_and(|value| value.contains('{'));
+    (OWN.iter().any(|prefix| name.starts_with(prefix)) && name.split('_').any(|word| WORDS.contains(&word)))
+        || OTHERS.split(' ').any(|other| other == name)
+        || has_document
+        || REFERENCED.lock().contains(name)
+}
+
 impl SecretSource {
     /// Parses a parameter that is a secret, or refers to one with `file://` or `env://`.
     ///
@@ -48,6 +71,7 @@ impl SecretSource {
         let Some(name) = text.strip_prefix("env://") else {
             return Ok(Self::Text(SecretString::new(text.to_owned())));
         };
+        REFERENCED.lock().insert(name.to_owned());
         let value = env(name).filter(|value| !value.is_empty()).map(SecretString::new);
         value.map(Self::Text).ok_or_else(|| ConfigError::Environment {
             name: printable(name),
@@ -88,4 +112,20 @@ fn read_file(path: &Path) -> Result<SecretString, String> {
         return Err(cannot(&"the file is empty"));
     }
     Ok(SecretString::new(text.to_owned()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn variables_with_secrets_of_the_vault_are_known() {
+        SecretSource::parse("env://MY_SEAL", "current_key", &|_| Some("key".to_owned())).unwrap();
+        for name in ["MY_SEAL", "AWS_SECRET_ACCESS_KEY", "BAO_STATIC_SEAL_CURRENT_KEY", "VAULT_TOKEN"] {
+            assert!(is_secret_variable(name), "{name}");
+        }
+        for name in ["SOFTHSM2_CONF", "CLOUDHSM_PIN", "AWS_REGION", "PATH"] {
+            assert!(!is_secret_variable(name), "{name}");
+        }
+    }
 }

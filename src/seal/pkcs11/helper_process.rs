@@ -18,6 +18,7 @@ use zeroize::Zeroizing;
 
 use super::helper::HELPER_ROLE;
 use super::protocol::{self, HelperReply, HelperRequest};
+use crate::config::is_secret_variable;
 use crate::secret::SecretString;
 
 /// Maximum time for a killed process to end.
@@ -26,19 +27,6 @@ const REAP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Minimum length in bytes at which an environment variable is compared with the PIN.
 const SHORTEST_PIN: usize = 4;
-
-/// Environment variables that may contain secrets and are removed for the helper process.
-const WITHHELD: [&str; 9] = [
-    "KEYSTEAD_HSM_PIN",
-    "VAULT_HSM_PIN",
-    "BAO_HSM_PIN",
-    "HSM_PIN",
-    "KEYSTEAD_TOKEN",
-    "VAULT_TOKEN",
-    "BAO_TOKEN",
-    "KEYSTEAD_DEV_ROOT_TOKEN_ID",
-    "VAULT_DEV_ROOT_TOKEN_ID",
-];
 
 /// A helper process that has loaded a PKCS#11 module. Dropping this value kills the process.
 pub(super) struct HelperProcess {
@@ -56,7 +44,7 @@ pub(super) enum HelperError {
 }
 
 impl HelperProcess {
-    /// Starts `program` as a helper process, without the environment variables that contain `pin`.
+    /// Starts `program` as a helper process, without the environment variables that have `pin` or another secret.
     pub(super) fn start(program: &Path, pin: &SecretString) -> io::Result<Self> {
         let (ours, theirs) = StdUnixStream::pair()?;
         ours.set_nonblocking(true)?;
@@ -69,14 +57,12 @@ impl HelperProcess {
             // Ctrl-C in a terminal must end only the node, which then ends its helpers.
             .process_group(0)
             .kill_on_drop(true);
-        for name in WITHHELD {
-            command.env_remove(name);
-        }
-        // `env://` may name any variable. Shorter values are not PINs and may occur by chance.
+        // Another variable may have a copy of the PIN. Shorter values are not PINs and may occur by chance.
         let holds_pin =
             |value: &OsStr| pin.len() >= SHORTEST_PIN && value.as_bytes() == pin.expose().as_bytes();
-        let is_static_key = |name: &OsStr| name.to_string_lossy().contains("_STATIC_SEAL_");
-        for (name, _) in std::env::vars_os().filter(|(name, value)| holds_pin(value) || is_static_key(name)) {
+        for (name, _) in std::env::vars_os()
+            .filter(|(name, value)| holds_pin(value) || is_secret_variable(&name.to_string_lossy()))
+        {
             command.env_remove(name);
         }
         let child = command.spawn()?;
