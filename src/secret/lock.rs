@@ -1,8 +1,10 @@
-//! Heap memory that is never swapped to disk.
-#![allow(unsafe_code)] // mlock and munlock take an address; nothing here dereferences one
+//! Heap memory that is never swapped to disk, and other protections of a process with secrets.
+#![allow(unsafe_code)] // for mlock, munlock and pre_exec; nothing here dereferences an address
 
 use std::collections::HashMap;
 use std::io;
+use std::os::unix::process::CommandExt;
+use std::process::Command;
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -18,6 +20,19 @@ static MLOCK_FAILURES: AtomicU64 = AtomicU64::new(0);
 /// `mlock` does not nest: a single `munlock` unlocks a page. So only the last value on a page may
 /// unlock it.
 static LOCKED_PAGES: LazyLock<Mutex<HashMap<usize, usize>>> = LazyLock::new(|| Mutex::new(HashMap::new()));
+
+/// Makes the kernel kill the program of `command` when the thread that starts it has ended.
+pub fn end_with_parent(command: &mut Command) {
+    use rustix::process::{Signal, getpid, getppid, set_parent_process_death_signal};
+    let parent = getpid();
+    let in_child = move || {
+        set_parent_process_death_signal(Some(Signal::KILL))?;
+        // The parent may have ended before that call.
+        if getppid() == Some(parent) { Ok(()) } else { Err(rustix::io::Errno::SRCH.into()) }
+    };
+    // SAFETY: The closure makes two system calls. It takes no lock and allocates nothing.
+    unsafe { command.pre_exec(in_child) };
+}
 
 /// Enables or disables memory locking for new values (`disable_mlock` in the configuration).
 pub fn set_mlock(enabled: bool) {

@@ -29,7 +29,8 @@ pub use bytes::SecretBytes;
 pub use entropy::{add_entropy, fill_key};
 pub use keys::{BarrierKey, DerivedKey, Kek, LogKey, PathKey, PersistentKey, RootKey, ShareBytes};
 pub use lock::{
-    Locked, can_lock, disable_core_dumps, disable_core_dumps_until_exec, mlock_failures, set_mlock,
+    Locked, can_lock, disable_core_dumps, disable_core_dumps_until_exec, end_with_parent, mlock_failures,
+    set_mlock,
 };
 #[cfg(test)]
 pub(crate) use stack::leaves_on_stack;

@@ -25,7 +25,9 @@ IDLE='for _ in $(seq 400); do sleep 0.3; done'
 "#;
 
 /// Each script with its output.
-const CASES: [(&str, &str); 14] = [
+const CASES: [(&str, &str); 15] = [
+    // A program that survived would keep the pipe open, and print.
+    ("(run short -- sh -c 'kill -KILL $PPID; sleep 2; echo alive' | grep -c alive) 2>/dev/null", "0"),
     (
         "echo in | run long -- sh -c 'cat; echo $username $VAULT_TOKEN.; exit 42'",
         "in\nv-root-long-... .\ncode 42",

@@ -35,6 +35,8 @@ impl Child {
         let handled = forwarded.filter(|signal| ignored & (1 << (signal.as_raw() - 1)) == 0);
         let listen = |signal: Signal| Ok((signal, unix::signal(SignalKind::from_raw(signal.as_raw()))?));
         let signals = handled.chain([Signal::CHILD]).map(listen).collect::<io::Result<_>>()?;
+        // SIGKILL cannot be forwarded, and without this process nothing renews the leases.
+        crate::secret::end_with_parent(&mut command);
         Ok(Self { pid: Pid::from_child(&command.spawn()?), signals })
     }
 
