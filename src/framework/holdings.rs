@@ -45,6 +45,11 @@ impl Holdings {
         self.keys.is_some_and(|keys| keys.records.iter().any(|start| path.starts_with(start)))
     }
 
+    /// Whether the secrets of its leases are in another system.
+    pub fn has_external_leases(&self) -> bool {
+        matches!(self.effects, Effects::OnLeases(_))
+    }
+
     /// Whether a field is secret at a path below the mount. `None` stands for any path.
     pub fn is_secret_field(&self, path: Option<&str>, name: &str) -> bool {
         self.secret_fields.iter().any(|declared| {

@@ -364,6 +364,11 @@ impl MountTable {
         Ok(true)
     }
 
+    /// Returns the disabled mount that is deleted if one more is disabled.
+    pub fn next_to_be_displaced(&self) -> Option<&MountEntry> {
+        (self.disabled.len() == MAX_DISABLED).then(|| &self.disabled[0].mount)
+    }
+
     /// Restores a disabled mount at `new_path`, or else at its former path. Returns the path.
     ///
     /// If several mounts had the path `id_or_path`, the latest is restored.

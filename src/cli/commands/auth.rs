@@ -131,7 +131,7 @@ fn disable(invocation: &mut Invocation<'_, '_>, flags: &DisableFlags) -> Outcome
     let session = invocation.session()?;
     let response = session.delete(&format!("sys/auth/{path}"), force);
     let doing = format!("Error disabling auth method at {path}/");
-    response.context(&doing)?;
+    response.context(&doing)?.unwrap_or_default().print_warnings(invocation.ui);
     invocation.ui.output(&format!("Success! Disabled the auth method (if it existed) at: {path}/"));
     Ok(())
 }

@@ -18,7 +18,6 @@ pub(super) use self::{secret_leases::LeaseReview, tasks::RunningTasks};
 use super::{Core, registry};
 use crate::{
     barrier::MountId,
-    framework::Effects,
     lease::{LeaseCleanup, secret},
     logical::{ApiError, Response, ResponseBody, new_request_id},
     quota::Recount,
@@ -65,8 +64,7 @@ impl Core {
             let mut txn = Transaction::begin(&unsealed.barrier, &*replica);
             let table = self.mounts.table(&unsealed.barrier, &mut txn)?;
             let mut engines = table.mounts.iter().filter_map(registry::engine);
-            let has_accounts =
-                engines.any(|engine| matches!(engine.description().holdings.effects, Effects::OnLeases(_)));
+            let has_accounts = engines.any(|engine| engine.description().holdings.has_external_leases());
             Ok(has_accounts || txn.count(MountId::VAULT, &[secret::ALL])? > 0)
         });
         Duration::from_secs(if is_urgent == Ok(true) { 1 } else { 5 })

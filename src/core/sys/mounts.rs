@@ -8,7 +8,7 @@ use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
 use super::{
-    access::lease_revocation::empty_mount,
+    access::lease_revocation::{empty_mount, has_revoked_leases},
     deletions,
     mount_settings::{self, MountFields, TuneFields},
 };
@@ -194,6 +194,7 @@ fn disable_mount(call: &Call<'_>, fields: DisableFields, txn: &mut Transaction) 
             disabled.mount.id
         )));
     }
+    let warnings = table.at(&path).map(|mount| losses(mount, &table, fields.force, txn)).unwrap_or_default();
     if table.disable(&path, fields.force, txn.now_ms())? {
         table.store(txn)?;
         if is_for_auth(call) {
@@ -202,7 +203,32 @@ fn disable_mount(call: &Call<'_>, fields: DisableFields, txn: &mut Transaction) 
             Store::new(txn).auth_mounts_changed()?;
         }
     }
-    Ok(ResponseBody::NoContent)
+    for warning in warnings.clone() {
+        txn.after_commit(move || tracing::warn!(warning, "a disabled mount has caused a loss"));
+    }
+    Ok(ResponseBody::NoContent.with_warnings(warnings))
+}
+
+/// Returns warnings about what `secrets restore` cannot bring back after a mount is disabled.
+fn losses(mount: &MountEntry, table: &MountTable, is_deleted: bool, txn: &Transaction) -> Vec<String> {
+    let mut warnings = Vec::new();
+    // It surprises no operator that the users of a database end with their mount.
+    let has_own_secrets =
+        registry::engine(mount).is_some_and(|engine| !engine.description().holdings.has_external_leases());
+    if has_own_secrets && has_revoked_leases(txn) {
+        warnings.push(format!(
+            "All secrets of {} that had a lease, such as certificates, were revoked. They stay revoked if you restore the mount.",
+            mount.path
+        ));
+    }
+    if !is_deleted && let Some(oldest) = table.next_to_be_displaced() {
+        warnings.push(format!(
+            "The vault keeps only {} disabled mounts, so the data of the oldest one, {}, were deleted.",
+            table.disabled.len(),
+            oldest.path
+        ));
+    }
+    warnings
 }
 
 /// Changes the setting `user_lockout_config`.

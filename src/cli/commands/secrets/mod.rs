@@ -91,7 +91,7 @@ fn disable(invocation: &mut Invocation<'_, '_>, flags: &DisableFlags) -> Outcome
     let session = invocation.session()?;
     let response = session.delete(&format!("sys/mounts/{path}"), force);
     let doing = format!("Error disabling secrets engine at {path}/");
-    response.context(&doing)?;
+    response.context(&doing)?.unwrap_or_default().print_warnings(invocation.ui);
     invocation.ui.output(&format!("Success! Disabled the secrets engine (if it existed) at: {path}/"));
     Ok(())
 }

@@ -11,7 +11,6 @@ use tokio::time::{Instant, sleep};
 use crate::{
     barrier::MountId,
     core::{Core, Progress, pipeline::Call, registry},
-    framework::Effects,
     lease::{
         self,
         secret::{self, SecretLease},
@@ -190,7 +189,7 @@ pub(super) fn check_may_revoke(
     let table = call.core.mounts.table(&call.unsealed.barrier, txn)?;
     let mut engines =
         table.mounts.iter().filter(|mount| mounts.contains(&mount.id)).filter_map(registry::engine);
-    if engines.any(|engine| matches!(engine.description().holdings.effects, Effects::OnLeases(_))) {
+    if engines.any(|engine| engine.description().holdings.has_external_leases()) {
         external_changes::check(txn)?;
     }
     Ok(())
@@ -219,6 +218,11 @@ pub(in crate::core) fn empty_mount(
     secret::set_closing(mount.id, Some(txn.now_ms() + MAX_WAIT_MS), txn)?;
     lease::revoke_below(prefix, txn)?;
     Err(Awaited::Below(prefix.to_owned(), vec![mount.id]).commit_and_wait(call, txn))
+}
+
+/// Whether [`empty_mount`] has revoked leases in an earlier run of this request.
+pub(in crate::core) fn has_revoked_leases(txn: &Transaction) -> bool {
+    Outcome::of(txn).is_some()
 }
 
 fn begin_as_leader(core: &Core) -> Result<Transaction, ApiError> {

@@ -359,8 +359,30 @@ async fn request_of_consul_without_a_subject_is_signed() {
     let admin = start(&node).await;
     let request = in_csr(&json!({ "uri_sans": "spiffe://id.consul" }));
     for use_csr_values in [false, true] {
-        let fields = with(request.clone(), &json!({ "use_csr_values": use_csr_values }));
+        let fields = with(
+            request.clone(),
+            &json!({ "use_csr_values": use_csr_values, "uri_sans": "spiffe://id.consul" }),
+        );
         let signed = data(&admin, "root/sign-intermediate", fields).await;
         assert!(inspect(&signed, |read| read.is_ca() && read.subject_alternative_name().unwrap().is_some()));
+    }
+}
+
+#[tokio::test]
+async fn disabling_a_mount_names_what_is_lost_for_good() {
+    let node = leader();
+    let admin = start(&node).await;
+    write_role(&admin, &json!({ "generate_lease": true })).await;
+    data(&admin, "issue/a", json!({ "common_name": "a.org" })).await;
+    let disable = async |name: &str| node.call(Delete, &format!("sys/mounts/{name}"), "{}").await.unwrap();
+    assert!(logical(disable("pki").await).warnings.concat().contains("were revoked"));
+    for number in 2..=129 {
+        admin.write("sys/mounts/other", json!({ "type": "kv" })).await.unwrap();
+        match disable("other").await {
+            response if number == 129 => {
+                assert!(logical(response).warnings.concat().contains("oldest one, pki/,"))
+            }
+            response => assert_eq!(response, crate::logical::ResponseBody::NoContent),
+        }
     }
 }
