@@ -245,6 +245,8 @@ fn new_device(
             parse_bool(text).map(Some).ok_or_else(invalid)
         }
     };
+    // The receiver of a socket may start later. A file is opened in any case, as in Vault.
+    let skips_test = flag("skip_test")? == Some(true) && kind == DeviceKind::Socket;
     let device = DeviceConfig {
         path,
         id: random_array(),
@@ -262,6 +264,9 @@ fn new_device(
     if table.devices.iter().any(|other| file::write_to_same_file(other, &device, allowed)) {
         return Err(ApiError::invalid("file_path already in use: invalid configuration"));
     }
+    if skips_test {
+        return Ok(device);
+    }
     // A device that cannot record would block all requests, even the one that disables it.
     sink::try_open(&device, allowed).map_err(|why| {
         ApiError::invalid(format!("sanity check failed; unable to open the audit device: {why}"))
@@ -276,7 +281,7 @@ fn check(device: &DeviceConfig, allowed: &AllowedDevices) -> Result<(), ApiError
         DeviceKind::Syslog => &["facility", "tag"],
         DeviceKind::Socket => &["address", "socket_type", "write_timeout"],
     };
-    let common = ["log_raw", "hmac_accessor", "elide_list_responses", "format", "prefix"];
+    let common = ["log_raw", "hmac_accessor", "elide_list_responses", "format", "prefix", "skip_test"];
     for (name, value) in &device.options {
         if ["filter", "fallback", "exclude"].contains(&name.as_str()) {
             return Err(ApiError::invalid("enterprise-only options supplied: invalid configuration"));

@@ -20,6 +20,8 @@ use crate::{
 };
 
 const RSA_PSS: ObjectIdentifier = oid("1.2.840.113549.1.1.10");
+/// The name of the curve before RFC 8410.
+const GNU_ED25519: ObjectIdentifier = oid("1.3.6.1.4.1.11591.15.1");
 
 /// A parsed private key. AWS-LC keeps it on the heap, and wipes it when it is dropped.
 pub(crate) enum PrivateKey {
@@ -49,8 +51,10 @@ impl PrivateKey {
         let info = PrivateKeyInfo::from_der(der).map_err(|_| {
             Error::invalid("error parsing asymmetric key: private key must be encoded as PKCS#8")
         })?;
-        // Some HSMs write Ed25519 like a key for ECDSA.
-        if key_type == KeyType::Ed25519 && info.algorithm.parameters_oid() == Ok(ED25519) {
+        // NSS and some HSMs write Ed25519 like a key for ECDSA.
+        if key_type == KeyType::Ed25519
+            && info.algorithm.parameters_oid().is_ok_and(|curve| [ED25519, GNU_ED25519].contains(&curve))
+        {
             let seed = sec1::EcPrivateKey::from_der(info.private_key).map_or(&[][..], |key| key.private_key);
             return Self::from_seed(key_type, seed);
         }
@@ -164,5 +168,21 @@ fn parameter_set(key_type: KeyType) -> &'static PqdsaSigningAlgorithm {
         KeyType::MlDsa44 => &signature::ML_DSA_44_SIGNING,
         KeyType::MlDsa65 => &signature::ML_DSA_65_SIGNING,
         _ => &signature::ML_DSA_87_SIGNING,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ed25519_key_of_nss_is_parsed() {
+        let head = b"\x30\x42\x02\x01\x00\x30\x14\x06\x07\x2a\x86\x48\xce\x3d\x02\x01\
+            \x06\x09\x2b\x06\x01\x04\x01\xda\x47\x0f\x01\x04\x27\x30\x25\x02\x01\x01\x04\x20";
+        let parsed = PrivateKey::parse(KeyType::Ed25519, &[&head[..], &[7; 32]].concat()).unwrap();
+        assert_eq!(
+            parsed.public_key(),
+            PrivateKey::from_seed(KeyType::Ed25519, &[7; 32]).unwrap().public_key()
+        );
     }
 }

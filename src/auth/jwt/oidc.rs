@@ -498,16 +498,31 @@ fn scope(role: &Role) -> String {
     std::iter::once("openid").chain(others).collect::<Vec<_>>().join(" ")
 }
 
-/// Whether two redirect URIs are equal, except for the port of a loopback address (RFC 8252, 7.3).
+/// Whether two redirect URIs are equal, except for the case of the host and a loopback port (RFC 8252, 7.3).
 fn is_same_redirect(allowed: &str, asked: &str) -> bool {
-    let without_port = |text: &str| {
+    let normalized = |text: &str| {
         let uri: Uri = text.parse().ok()?;
-        let (host, authority) = (uri.host()?, uri.authority()?.as_str());
+        let authority = uri.authority()?.as_str();
+        let host = uri.host()?;
         let ip = host.trim_matches(['[', ']']).parse::<IpAddr>();
-        let is_loopback = host == "localhost" || ip.is_ok_and(|ip| ip.is_loopback());
+        let is_loopback = host.eq_ignore_ascii_case("localhost") || ip.is_ok_and(|ip| ip.is_loopback());
         // Nothing but a port may be around the host. A user name could make browsers see another host.
         let is_plain = authority == host || authority == format!("{host}:{}", uri.port_u16()?);
-        (is_loopback && is_plain).then(|| text.replacen(authority, host, 1))
+        let server = if is_loopback { host } else { authority };
+        is_plain.then(|| text.replacen(authority, &server.to_ascii_lowercase(), 1))
     };
-    allowed == asked || without_port(asked).is_some_and(|asked| without_port(allowed) == Some(asked))
+    allowed == asked || normalized(asked).is_some_and(|asked| normalized(allowed) == Some(asked))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::is_same_redirect;
+
+    #[test]
+    fn only_the_host_of_a_redirect_ignores_case() {
+        assert!(is_same_redirect("https://v.example/ui/cb", "https://V.example/ui/cb"));
+        for asked in ["https://v.example/UI/cb", "https://v.example:1/ui/cb", "https://a@v.example/ui/cb"] {
+            assert!(!is_same_redirect("https://v.example/ui/cb", asked), "{asked}");
+        }
+    }
 }

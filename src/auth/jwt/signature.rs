@@ -47,7 +47,9 @@ impl SignedToken {
             )
         })?;
         if !is_supported(&token.algorithm) || !(allowed.is_empty() || allowed.contains(&token.algorithm)) {
-            let message = "invalid algorithm (alg) header parameter: token signed with unexpected algorithm";
+            // Vault checks the signature first, so its clients expect either of these two texts.
+            let message = "error verifying token signature: no known key successfully validated the token signature: \
+                           invalid algorithm (alg) header parameter: token signed with unexpected algorithm";
             let detail = format!("the token has {:?}", token.algorithm);
             return Err(Refusal::new("jwt_supported_algs", message).with_detail(detail));
         }

@@ -152,7 +152,9 @@ pub fn decrypt(
     (single, _, _, batch): (CiphertextField, ContextFields, PaddingField, BatchFields),
     view: &mut MountView,
 ) -> HandlerResult {
-    let (operation, items) = (batch.operation("decrypt")?, items(request)?);
+    let operation =
+        KeyOperation { in_each_result: Some(("plaintext", "".into())), ..batch.operation("decrypt")? };
+    let items = items(request)?;
     if !items.is_batch {
         single.check_is_present()?;
     }
