@@ -57,7 +57,13 @@ const MAX_CONNECTION_BYTES: usize = 4 << 20;
 const MAX_ADDRESS_BYTES: usize = 64 << 20;
 
 /// Unread bytes of all connections.
-static TOTAL_BYTES: AtomicUsize = AtomicUsize::new(0);
+#[cfg(not(test))]
+static TOTAL_BYTES: LazyLock<Arc<AtomicUsize>> = LazyLock::new(Arc::default);
+#[cfg(test)]
+thread_local! {
+    /// `cargo test` runs many servers in one process, and the backlog of one must not time out another.
+    static TOTAL_BYTES: Arc<AtomicUsize> = Arc::default();
+}
 /// The backlogs of all client addresses that have a connection.
 static ADDRESSES: LazyLock<Mutex<HashMap<IpAddr, Weak<Backlog>>>> = LazyLock::new(Mutex::default);
 
@@ -117,6 +123,7 @@ pub(super) struct SendBuffer {
     own: Backlog,
     /// The backlog of the client address.
     shared: Arc<Backlog>,
+    total_bytes: Arc<AtomicUsize>,
     address: Option<IpAddr>,
     /// Number of responses that are being sent.
     open: AtomicUsize,
@@ -142,6 +149,10 @@ impl SendBuffer {
             own: Backlog::default(),
             shared: address.map(Backlog::of).unwrap_or_default(),
             address,
+            #[cfg(not(test))]
+            total_bytes: Arc::clone(&TOTAL_BYTES),
+            #[cfg(test)]
+            total_bytes: TOTAL_BYTES.with(Arc::clone),
             open: AtomicUsize::new(0),
             responses: Mutex::default(),
             next: AtomicU64::new(0),
@@ -171,7 +182,7 @@ impl SendBuffer {
             return body;
         }
         self.open.fetch_add(1, Ordering::Relaxed);
-        TOTAL_BYTES.fetch_add(left.unwrap_or(0), Ordering::Relaxed);
+        self.total_bytes.fetch_add(left.unwrap_or(0), Ordering::Relaxed);
         self.own.add(left.unwrap_or(0));
         self.shared.add(left.unwrap_or(0));
         let number = self.next.fetch_add(1, Ordering::Relaxed);
@@ -210,7 +221,7 @@ impl SendBuffer {
             // The bytes of a single response do not shorten its own timeout.
             let alone = if self.open.load(Ordering::Relaxed) == 1 { own } else { 0 };
             let short_of_memory = own > SMALL_BACKLOG_BYTES
-                && TOTAL_BYTES.load(Ordering::Relaxed).saturating_sub(alone) > SHORTAGE_BYTES;
+                && self.total_bytes.load(Ordering::Relaxed).saturating_sub(alone) > SHORTAGE_BYTES;
             let timeout = |response: &ReadProgress| match response.streamed {
                 true => STREAM_READ_TIMEOUT,
                 false if short_of_memory => SHORT_TIMEOUT,
@@ -250,7 +261,7 @@ impl TrackedBody {
         if let Some(left) = &mut self.left {
             let bytes = bytes.min(*left);
             *left -= bytes;
-            TOTAL_BYTES.fetch_sub(bytes, Ordering::Relaxed);
+            self.buffer.total_bytes.fetch_sub(bytes, Ordering::Relaxed);
             self.buffer.own.remove(bytes);
             self.buffer.shared.remove(bytes);
         }
