@@ -119,6 +119,7 @@ impl UsedCodes {
 
 impl NamedRecord for Key {
     const FOLDER: &'static [&'static str] = &["key"];
+    const NAME_MARKS: Option<&'static str> = Some("-.@");
 
     fn show(&self, _: &mut MountView) -> Result<Map<String, Value>, ApiError> {
         Ok(self.to_json())

@@ -11,17 +11,23 @@ use crate::logical::{ApiError, HandlerResult, ResponseBody, fields::NoFields, re
 pub trait NamedRecord: Record {
     /// The folder of the records.
     const FOLDER: &'static [&'static str];
+    /// The characters that can be inside of a name besides letters, digits and `_`. `None` allows any name.
+    ///
+    /// Vault's paths match no other names. A record that an earlier release has stored under one stays usable.
+    const NAME_MARKS: Option<&'static str> = None;
 
     /// Returns the data of the response to a read.
     fn show(&self, view: &mut MountView) -> Result<Map<String, Value>, ApiError>;
 
     /// Reads the record with this name.
     fn load(name: &str, view: &mut MountView) -> Result<Option<Self>, ApiError> {
+        check_name::<Self>(name, view)?;
         view.get(&path(Self::FOLDER, name))
     }
 
     /// Writes the record under this name.
     fn save(&self, name: &str, view: &mut MountView) -> Result<(), ApiError> {
+        check_name::<Self>(name, view)?;
         view.put(&path(Self::FOLDER, name), self)
     }
 
@@ -47,6 +53,7 @@ pub trait NamedRecord: Record {
 
     /// Handles a deletion. It deletes only this record, and succeeds if there is none.
     fn delete(request: &EngineRequest<'_>, _: NoFields, view: &mut MountView) -> HandlerResult {
+        check_name::<Self>(name(request), view)?;
         view.delete(&path(Self::FOLDER, name(request)))?;
         Ok(ResponseBody::NoContent)
     }
@@ -58,4 +65,16 @@ fn name<'a>(request: &EngineRequest<'a>) -> &'a str {
 
 fn path<'a>(folder: &[&'a str], name: &'a str) -> Vec<&'a str> {
     [folder, &[name]].concat()
+}
+
+fn check_name<R: NamedRecord>(name: &str, view: &mut MountView) -> Result<(), ApiError> {
+    let Some(marks) = R::NAME_MARKS else { return Ok(()) };
+    let is_word = |character: char| character.is_ascii_alphanumeric() || character == '_';
+    let is_valid = name.starts_with(is_word)
+        && name.ends_with(is_word)
+        && name.chars().all(|character| is_word(character) || marks.contains(character));
+    if is_valid || view.get::<R>(&path(R::FOLDER, name))?.is_some() {
+        return Ok(());
+    }
+    Err(ApiError::UnsupportedPath { authenticated: true })
 }

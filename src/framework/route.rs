@@ -133,8 +133,6 @@ pub struct Route<A> {
     pub omitted: Omitted,
     /// What it takes unparsed.
     pub raw: RawHttp,
-    /// Whether each `{name}` matches only a [plain name](Route::plain_names).
-    pub has_plain_names: bool,
 }
 
 /// Declares an endpoint.
@@ -157,7 +155,6 @@ pub fn route<A>(
         further_rights: &[],
         omitted: Omitted::Kept,
         raw: RawHttp::default(),
-        has_plain_names: false,
     }
 }
 
@@ -185,15 +182,6 @@ impl<A> Route<A> {
         self
     }
 
-    /// Lets each `{name}` match only what Vault's usual pattern matches.
-    ///
-    /// That is letters, digits and `_`, with `-` and `.` between them.
-    #[must_use]
-    pub fn plain_names(mut self) -> Self {
-        self.has_plain_names = true;
-        self
-    }
-
     /// Whether the path of the route matches the path of a request. A listing ends in a slash.
     pub fn matches(&self, path: &str, operation: Operation) -> bool {
         let is_list = operation == Operation::List;
@@ -202,9 +190,7 @@ impl<A> Route<A> {
         for segment in self.path.split('/') {
             match values.next().filter(|value| !value.is_empty()) {
                 value if segment == "*" => return is_list || value.is_some() || self.path == "*",
-                Some(value)
-                    if segment.starts_with('{') && (!self.has_plain_names || is_plain_name(value)) => {}
-                Some(value) if segment == value && !segment.starts_with('{') => {}
+                Some(value) if segment == value || segment.starts_with('{') => {}
                 _ => return false,
             }
         }
@@ -232,11 +218,6 @@ impl<A> Route<A> {
         }
         body.with_warnings(warnings)
     }
-}
-
-fn is_plain_name(name: &str) -> bool {
-    name.trim_matches(['-', '.']) == name
-        && name.chars().all(|character| character.is_ascii_alphanumeric() || "_-.".contains(character))
 }
 
 /// Returns the names and values of the variable segments of `route` in `path`.

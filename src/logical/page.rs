@@ -77,7 +77,7 @@ impl Request {
         if self.operation != Operation::List {
             return Ok(Page::default());
         }
-        let PageFields { after, limit } = self.fields()?;
+        let PageFields { after, limit } = super::fields::parse(&self.data)?;
         let limit = limit.and_then(|limit| usize::try_from(limit).ok());
         Ok(Page { after: after.unwrap_or_default(), limit: limit.filter(|limit| *limit > 0) })
     }

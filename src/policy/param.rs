@@ -76,7 +76,9 @@ pub fn allows(values: &BTreeSet<ParamValue>, sent: &Value) -> bool {
 /// Whether a rule with these `denied_parameters` values denies `sent` or one of its items.
 /// An empty set denies all values.
 pub fn denies(values: &BTreeSet<ParamValue>, sent: &Value) -> bool {
-    let whole = || sent.as_str().map(|text| Cow::Borrowed(text.trim()));
+    // An engine reads `null` like an empty text: as false, 0 or nothing.
+    let text = if sent.is_null() { Some("") } else { sent.as_str() };
+    let whole = || text.map(|text| Cow::Borrowed(text.trim()));
     let denied = |own: &ParamValue| match own {
         ParamValue::Text(own) => items(sent).flatten().chain(whole()).any(|item| is_same(own, &item)),
         ParamValue::List(_) => own.is(sent),
@@ -149,6 +151,8 @@ mod tests {
             ("5", json!("05")),
             ("true", json!("1")),
             ("true", json!([true])),
+            ("false", json!(null)),
+            ("0", json!(null)),
         ] {
             assert!(denies(&values(&[denied]), &sent), "{denied} {sent}");
         }

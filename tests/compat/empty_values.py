@@ -15,16 +15,17 @@ from compare import Server
 # Patterns of "ENDPOINT FIELD CASE: WHAT". A pattern that matches no difference is an error.
 ACCEPTED = [
     # Options that Keystead lacks or cannot enforce are refused, unless they are empty.
-    *(f"{field} {case}: write" for case in ("filled", "changed") for field in (
+    *(f"{field} {case}: write" for case in ("filled", "changed", "null") for field in (
         "*/r alias_metadata", "ldap/config password_policy", "ldap/config rotation_policy")),
-    *(f"{field} {case}: write" for case in ("filled", "changed", "text") for field in (
+    *(f"{field} {case}: write" for case in ("filled", "changed", "null", "text") for field in (
         "cert/config enable_*", "cert/certs/r ocsp_enabled", "jwt/config unsupported_critical_cert_extensions",
         "jwt/role/r max_age")),
     # Vault refuses these empty values. Keystead keeps the old value, or uses the default.
-    *(f"{field} {case}: write" for case in ("new", "changed") for field in (
-        "approle/role/r role_id", "*/role/r bound_claims_type", "ldap/config tls_m??_version", "token/roles/r token_type")),
-    "cert/certs/r certificate changed: write",
-    "kubernetes/role/r alias_name_source changed: write",
+    *(f"{field} {case}: write" for case in ("new", "changed", "null") for field in (
+        "approle/role/r role_id", "*/role/r bound_claims_type", "ldap/config tls_m??_version")),
+    *(f"token/roles/r token_type {case}: write" for case in ("new", "changed")),
+    *(f"{field} {case}: write" for case in ("changed", "null") for field in (
+        "cert/certs/r certificate", "kubernetes/role/r alias_name_source")),
     # These settings have no effect, so each value is accepted.
     "approle/role/r local_secret_ids *: write",
     "cert/config ocsp_cache_size *: write",
@@ -149,6 +150,8 @@ def cases(fields, filled, base):
         before = {name: base.get(name) or filled.get(name, FILLED[kind])}
         yield f"{name} filled", [before]
         yield f"{name} changed", [before, {name: EMPTY[kind]}]
+        if name != "token_type":  # With null in this field, Vault closes the connection.
+            yield f"{name} null", [before, {name: None}]
         # The command line sends `name=` as an empty string, also for other types.
         if kind not in ("string", "object"):
             yield f"{name} text", [before, {name: ""}]

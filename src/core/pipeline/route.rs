@@ -171,7 +171,8 @@ fn txn_fn<F: RequestFields>(
 
 fn node_fn<F: RequestFields>(handler: impl for<'a> NodeHandler<'a, F>) -> NodeFn {
     let run: Box<dyn for<'a> Fn(NodeCall<'a>) -> HandlerFuture<'a> + Sync> =
-        Box::new(move |call| match call.request.fields::<F>() {
+        // Vault decodes these bodies into Go structures, for which `null` is a missing field.
+        Box::new(move |call| match crate::logical::fields::parse::<F>(&call.request.data) {
             Ok(fields) => handler.start(call, fields),
             Err(error) => Box::pin(std::future::ready(Err(error))),
         });

@@ -364,3 +364,15 @@ async fn only_long_listings_wait_for_each_other() {
     drop(turns);
     assert!(matches!(wrapped.await.result, Ok(ResponseBody::Logical(_))));
 }
+
+#[tokio::test]
+async fn empty_forms_of_values_mean_what_they_mean_in_vault() {
+    let node = leader();
+    node.write("sys/mounts/forms", r#"{"type":"kv-v2","config":[]}"#).await.unwrap();
+    node.write("forms/data/a", r#"{"data":[{"a":1},{"b":2}],"options":[]}"#).await.unwrap();
+    node.write("forms/metadata/a", r#"{"custom_metadata":[]}"#).await.unwrap();
+    node.write("forms/config", r#"{"max_versions":5,"delete_version_after":"1h"}"#).await.unwrap();
+    node.write("forms/config", r#"{"max_versions":null,"delete_version_after":null}"#).await.unwrap();
+    let config = node.data("forms/config").await;
+    assert!(config["max_versions"] == 0 && config["delete_version_after"] == "1h0m0s", "{config}");
+}

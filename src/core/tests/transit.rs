@@ -374,3 +374,12 @@ async fn rewrap_and_data_keys_bind_associated_data() {
     let warnings = logical(root(&standby).write("transit/encrypt/k", batch).await.unwrap()).warnings;
     assert!(warnings[0].contains("set it in each item"));
 }
+
+#[tokio::test]
+async fn failed_item_of_a_decryption_has_an_empty_plaintext() {
+    let node = crate::core::test_replica::leader();
+    node.write("sys/mounts/batch", r#"{"type":"transit"}"#).await.unwrap();
+    node.write("batch/keys/k", "{}").await.unwrap();
+    let response = node.write("batch/decrypt/k", r#"{"batch_input":[{"ciphertext":"vault:v1:AAAA"}]}"#).await;
+    assert_eq!(logical(response.unwrap()).data.unwrap()["batch_results"][0]["plaintext"], "");
+}

@@ -5,15 +5,13 @@ use serde_json::{Map, Value};
 use super::{
     credentials,
     driver::{Dialect, Error, Pool, with_stored_password, without_password},
-    failure, former,
-    roles::Statements,
-    rotation,
+    failure, former, rotation,
 };
 use crate::{
     framework::{EngineRequest, MountView, NamedRecord},
     logical::{
         ApiError, HandlerResult, ResponseBody,
-        fields::{NoFields, Seconds, Ttl},
+        fields::{NoFields, Seconds, Texts, Ttl},
         glob_matches, json, map_to_text,
         record::record,
         settings::settings,
@@ -86,7 +84,7 @@ settings! {
         /// MySQL: whether any certificate of the server is accepted.
         hidden tls_skip_verify: bool,
         /// Statements that change the password of the vault's own user.
-        sent root_rotation_statements: Statements,
+        sent root_rotation_statements: Texts,
         /// Those statements.
         stored root_rotation_statements: Vec<String>,
         /// Time between two rotations of that password.
@@ -113,6 +111,7 @@ record!(Connection);
 
 impl NamedRecord for Connection {
     const FOLDER: &'static [&'static str] = &["config"];
+    const NAME_MARKS: Option<&'static str> = Some("-.");
 
     fn show(&self, _: &mut MountView) -> Result<Map<String, Value>, ApiError> {
         let (mut data, mut details) = (self.to_json(), text_to_map(&self.details)?);
@@ -164,7 +163,7 @@ impl Connection {
                 ApiError::invalid("connection_url has xxxxx in place of a secret; write the secret again")
             })?;
         }
-        if let Some(Statements(statements)) = fields.root_rotation_statements.take() {
+        if let Some(Texts(statements)) = fields.root_rotation_statements.take() {
             self.root_rotation_statements = statements;
         }
         let (mut details, shown) = (text_to_map(&self.details)?, self.to_json());

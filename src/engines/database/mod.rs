@@ -20,8 +20,8 @@ pub use self::connection::PLUGINS;
 use self::{connection::Connection, roles::Role};
 use crate::{
     framework::{
-        Access::Token, Description, Effects, Engine, EngineRoute, Holdings, Keys, LeaseTerms, MountView,
-        NamedRecord, SecretLease, reads, route, writes,
+        Access::Token, Description, Effects, Engine, Holdings, Keys, LeaseTerms, MountView, NamedRecord,
+        SecretLease, reads, route, writes,
     },
     logical::{
         ApiError,
@@ -63,7 +63,7 @@ static DESCRIPTION: LazyLock<Description> = LazyLock::new(|| {
         feature_level: 5,
         holdings: HOLDINGS,
         help: "Creates users that expire, and rotates passwords, in PostgreSQL, MySQL and MariaDB.",
-        routes: routes.into_iter().map(EngineRoute::plain_names).collect(),
+        routes,
     }
 });
 

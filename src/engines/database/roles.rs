@@ -1,8 +1,5 @@
 //! Dynamic roles: the statements that create, renew and revoke a user.
 
-use bincode::{Decode, Encode};
-use schemars::JsonSchema;
-use serde::{Deserialize, Deserializer, Serialize, de::Error};
 use serde_json::{Map, Value};
 
 use super::rotation;
@@ -10,28 +7,11 @@ use crate::{
     framework::{EngineRequest, LeaseTerms, MountView, NamedRecord},
     logical::{
         ApiError, HandlerResult, ResponseBody,
-        fields::{Pairs, Ttl},
+        fields::{Pairs, Texts, Ttl},
         record::record,
         settings::settings,
     },
 };
-
-/// A list of SQL texts. Unlike in other lists, a single text is not split at its commas.
-#[derive(Debug, Clone, Default, Encode, Decode, Serialize, JsonSchema)]
-#[schemars(description = "")]
-pub struct Statements(pub Vec<String>);
-
-impl<'de> Deserialize<'de> for Statements {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let items = match Value::deserialize(deserializer)? {
-            Value::Array(items) => items,
-            Value::String(text) if text.is_empty() => Vec::new(),
-            single => vec![single],
-        };
-        let texts = items.iter().map(|item| item.as_str().map(|text| text.trim().to_owned()));
-        texts.collect::<Option<_>>().map(Self).ok_or_else(|| D::Error::custom("statements must be strings"))
-    }
-}
 
 settings! {
     /// A role for users that expire.
@@ -39,13 +19,13 @@ settings! {
         /// Name of the connection.
         db_name: String,
         /// Statements that create a user, with {{name}}, {{password}} and {{expiration}}.
-        creation_statements: Statements,
+        creation_statements: Texts,
         /// Statements that extend its life. In PostgreSQL, the default sets VALID UNTIL.
-        renew_statements: Statements,
+        renew_statements: Texts,
         /// Statements that run after the user has lost its login and sessions. The default drops it.
-        revocation_statements: Statements,
+        revocation_statements: Texts,
         /// Statements that clean up after a failed creation. The user is dropped in any case.
-        rollback_statements: Statements,
+        rollback_statements: Texts,
         /// Lifetime of a user. The default is that of the mount.
         default_ttl: Ttl,
         /// Maximum lifetime with all renewals. The default is that of the mount.
@@ -60,6 +40,7 @@ record!(Role);
 
 impl NamedRecord for Role {
     const FOLDER: &'static [&'static str] = &["role"];
+    const NAME_MARKS: Option<&'static str> = Some("-.");
 
     fn show(&self, _: &mut MountView) -> Result<Map<String, Value>, ApiError> {
         Ok(self.to_json())

@@ -10,7 +10,7 @@ use super::{
     failure,
     former::Servers,
     names,
-    roles::{Role, Statements},
+    roles::Role,
 };
 use crate::{
     framework::{
@@ -19,7 +19,7 @@ use crate::{
     },
     logical::{
         ApiError, HandlerResult,
-        fields::NoFields,
+        fields::{NoFields, Texts},
         json,
         record::{Added, record},
     },
@@ -36,8 +36,8 @@ pub struct User {
     pub server: String,
     account: Account,
     role: String,
-    revocation_statements: Statements,
-    rollback_statements: Statements,
+    revocation_statements: Texts,
+    rollback_statements: Texts,
     sighting: Added<Sighting>,
 }
 record!(User, added { sighting: 6 });

@@ -392,25 +392,23 @@ impl<'a> Key<'a> {
     }
 
     fn put(&self, fields: WriteFields, view: &mut MountView) -> HandlerResult {
-        let data = match fields.data.get(self.data) {
-            Some(data @ (Value::Object(_) | Value::Null)) => data,
-            Some(_) => {
-                return Err(ApiError::invalid("error converting input for field \"data\": expected map"));
-            }
-            None => return Err(ApiError::invalid("no data provided")),
-        };
+        if fields.data.get(self.data).is_none() {
+            return Err(ApiError::invalid("no data provided"));
+        }
+        let data = fields.data.object(self.data)?;
         let config = Config::load(view)?;
         let meta = self.metadata(view)?;
         self.check_and_set(&fields, &config, meta.as_ref())?;
         // `migrate vault` marks its copies, so that it can tell them from the writes of clients.
-        let is_import = fields.options.object(self.data)?.and_then(|options| options.get("import"));
+        let options = fields.options.object(self.data)?;
+        let is_import = options.as_ref().and_then(|options| options.get("import"));
         let operation = match (is_import, &meta) {
             (Some(Value::Bool(true)), _) => "import",
             (_, Some(_)) => "update",
             (_, None) => "create",
         };
         let meta = meta.unwrap_or_else(|| Metadata::new(view.now_ms()));
-        self.write_version(meta, &config, data, operation, view)
+        self.write_version(meta, &config, &data, operation, view)
     }
 
     fn patch(&self, fields: WriteFields, view: &mut MountView) -> HandlerResult {
@@ -424,7 +422,7 @@ impl<'a> Key<'a> {
                 return Ok(ResponseBody::NotFound(Logical { data: Some(metadata), ..Logical::default() }));
             }
         };
-        merge(&mut data, patch);
+        merge(&mut data, &patch);
         self.write_version(meta, &config, &data, "patch", view)
     }
 
@@ -432,7 +430,7 @@ impl<'a> Key<'a> {
         &self,
         mut meta: Metadata,
         config: &Config,
-        data: &Value,
+        data: &impl serde::Serialize,
         operation: &str,
         view: &mut MountView,
     ) -> HandlerResult {
@@ -453,7 +451,7 @@ impl<'a> Key<'a> {
         meta: Option<&Metadata>,
     ) -> Result<(), ApiError> {
         let options = fields.options.object(self.data)?;
-        let Some(cas) = options.and_then(|options| options.get("cas")) else {
+        let Some(cas) = options.as_ref().and_then(|options| options.get("cas")) else {
             if config.cas_required || meta.is_some_and(|meta| meta.cas_required) {
                 return Err(ApiError::invalid("check-and-set parameter required for this call"));
             }
@@ -463,9 +461,7 @@ impl<'a> Key<'a> {
         let expected = match cas {
             // As in Vault, `null` is version 0: the secret must not exist yet.
             Value::Null => 0,
-            Value::Number(_) => integer(cas).ok_or_else(wrong)?,
-            Value::String(text) => text.trim().parse().map_err(|_| wrong())?,
-            _ => return Err(wrong()),
+            _ => integer(cas).ok_or_else(wrong)?,
         };
         let current = meta.map_or(0, |meta| meta.current_version);
         if i64::try_from(current) == Ok(expected) {

@@ -86,6 +86,7 @@ record!(Role);
 
 impl NamedRecord for Role {
     const FOLDER: &'static [&'static str] = &["role"];
+    const NAME_MARKS: Option<&'static str> = Some("-.@");
 
     fn show(&self, _: &mut MountView) -> Result<Map<String, Value>, ApiError> {
         let mut data = self.to_json();

@@ -346,7 +346,8 @@ impl CiphertextField {
 
 impl BatchFields {
     fn operation(&self, name: &'static str) -> Result<KeyOperation, ApiError> {
-        let status = match u16::try_from(self.partial_failure_response_code.unwrap_or(400)) {
+        let status = match u16::try_from(self.partial_failure_response_code.unwrap_or(0)) {
+            Ok(0) => 400,
             // These three cannot have a body.
             Ok(status @ 200..=599) if ![204, 205, 304].contains(&status) => status,
             _ => {

@@ -58,6 +58,22 @@ impl FieldList {
         fields
     }
 
+    /// Returns the value for which `null` stands in a field. It stays `null` if the field has no empty value.
+    pub(super) fn meaning_of_null(&self, name: &str) -> Value {
+        let Some(schema) = self.schemas.get(name) else { return Value::Null };
+        if schema["format"] == "duration" || schema["nullable"] == true || schema["enum"].is_array() {
+            return Value::Null;
+        }
+        match schema["type"].as_str() {
+            Some("string") => json!(""),
+            Some("boolean") => json!(false),
+            Some("integer" | "number") => json!(0),
+            Some("array") => json!([]),
+            Some("object") => json!({}),
+            _ => Value::Null,
+        }
+    }
+
     /// Returns the JSON schema of a request body, for an OpenAPI document.
     pub fn body_schema(&self) -> Value {
         let mut schema = json!({ "type": "object" });

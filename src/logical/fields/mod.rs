@@ -55,8 +55,21 @@ pub fn parse_value<T: DeserializeOwned>(name: &str, value: &Value) -> Result<T, 
 
 impl Request {
     /// Parses the fields of the body or the query. See [`parse`].
-    pub fn fields<F: DeserializeOwned>(&self) -> Result<F, ApiError> {
-        parse(&self.data)
+    ///
+    /// As in Vault, `null` is the empty value of its type, also in an `Option`. So it clears a stored
+    /// setting. Only a duration that is `null` counts as not sent.
+    pub fn fields<F: RequestFields>(&self) -> Result<F, ApiError> {
+        if !self.data.values().any(Value::is_null) {
+            return parse(&self.data);
+        }
+        let declared = FieldList::of::<F>();
+        let mut data = self.data.clone();
+        for (name, value) in data.iter_mut().filter(|(_, value)| value.is_null()) {
+            *value = declared.meaning_of_null(name);
+        }
+        let fields = parse(&data);
+        super::json::wipe(&mut data.values_mut());
+        fields
     }
 }
 
@@ -90,6 +103,11 @@ impl Pairs {
         self.0.is_empty()
     }
 }
+
+/// A list of texts that can have commas, such as SQL. Unlike in other lists, a single text is not split.
+#[derive(Debug, Clone, Default, Encode, Decode, Serialize, Deserialize, JsonSchema)]
+#[schemars(description = "")]
+pub struct Texts(pub Vec<String>);
 
 /// A field for which `null` means "reset", as in a JSON merge patch. It needs `#[serde(default)]`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -134,11 +152,12 @@ impl Unparsed {
     pub fn object<'a>(
         &self,
         data: &'a Map<String, Value>,
-    ) -> Result<Option<&'a Map<String, Value>>, ApiError> {
+    ) -> Result<Option<Cow<'a, Map<String, Value>>>, ApiError> {
         match self.get(data) {
             None | Some(Value::Null) => Ok(None),
-            Some(Value::Object(object)) => Ok(Some(object)),
-            Some(_) => Err(weak::Error::expected("map").in_field(&self.0).into()),
+            Some(value) => weak::object(value)
+                .map(Some)
+                .ok_or_else(|| weak::Error::expected("map").in_field(&self.0).into()),
         }
     }
 }
@@ -160,7 +179,9 @@ impl<T: JsonSchema> JsonSchema for Nullable<T> {
     }
 
     fn json_schema(generator: &mut SchemaGenerator) -> Schema {
-        <Option<T>>::json_schema(generator)
+        let mut schema = <Option<T>>::json_schema(generator);
+        schema.insert("nullable".to_owned(), true.into());
+        schema
     }
 }
 

@@ -176,11 +176,7 @@ impl<'a> Field<'a> {
     }
 
     fn object(&self) -> Result<Cow<'_, Map<String, Value>>, Error> {
-        match &*self.value {
-            Value::Null => Ok(Cow::Owned(Map::new())),
-            Value::Object(object) => Ok(Cow::Borrowed(object)),
-            _ => Err(Error::expected("map")),
-        }
+        object(&self.value).ok_or_else(|| Error::expected("map"))
     }
 
     /// The pairs of `"key=value"`, or of a list of such strings.
@@ -247,7 +243,7 @@ impl<'de> de::Deserializer<'de> for Field<'_> {
     /// A single value stands for a list. A string is split at its commas.
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         let item = |value| Field { name: self.name, value, is_item: true };
-        let list = if let Value::Array(items) = &*self.value {
+        let list = if let Some(items) = items(&self.value) {
             visitor.visit_seq(Items(items.iter().map(|value| item(Cow::Borrowed(value)))))
         } else {
             let text = self.convert("list", text)?;
@@ -262,15 +258,8 @@ impl<'de> de::Deserializer<'de> for Field<'_> {
     }
 
     fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        // As in Vault, a list of maps is merged. Many SSH roles have their extensions in that form.
-        let objects = match &*self.value {
-            Value::Array(items) if !items.is_empty() && items.iter().all(Value::is_object) => {
-                items.iter().filter_map(Value::as_object).map(Cow::Borrowed).collect()
-            }
-            _ => vec![self.object()?],
-        };
-        let entries = objects.iter().flat_map(|object| object.iter());
-        let entries = entries.map(|(key, value)| (key.as_str(), Field::new(self.name, value)));
+        let object = self.object()?;
+        let entries = object.iter().map(|(key, value)| (key.as_str(), Field::new(self.name, value)));
         visitor.visit_map(MapDeserializer::new(entries)).map_err(|error| error.in_collection("map"))
     }
 
@@ -294,9 +283,11 @@ impl<'de> de::Deserializer<'de> for Field<'_> {
                 ..0 if name == "Ttl" => Err(Error::Negative),
                 seconds => visitor.visit_newtype_struct(seconds.into_deserializer()),
             },
-            "Pairs" if self.value.is_string() || self.value.is_array() => {
+            "Pairs" if object(&self.value).is_none() => {
                 visitor.visit_newtype_struct(MapDeserializer::new(self.pairs()?.into_iter()))
             }
+            "Texts" if text(&self.value).is_some_and(|text| !text.is_empty()) => visitor
+                .visit_newtype_struct(Field::new(self.name, &Value::Array(vec![self.value.into_owned()]))),
             "Unparsed" => visitor.visit_newtype_struct(self.name.into_deserializer()),
             _ => visitor.visit_newtype_struct(self),
         }
@@ -353,12 +344,36 @@ impl<'de, I: Iterator<Item: de::Deserializer<'de, Error = Error>>> de::SeqAccess
     }
 }
 
+/// Returns the items of a list. An empty map is one, too, because Lua has one value for both.
+fn items(value: &Value) -> Option<&[Value]> {
+    match value {
+        Value::Array(items) => Some(items),
+        Value::Object(object) if object.is_empty() => Some(&[]),
+        _ => None,
+    }
+}
+
 fn text(value: &Value) -> Option<String> {
     match value {
         Value::String(text) => Some(text.clone()),
         Value::Number(number) => Some(number.to_string()),
         Value::Bool(flag) => Some(u8::from(*flag).to_string()),
         Value::Null | Value::Array(_) | Value::Object(_) => None,
+    }
+}
+
+/// Converts a value to a map. As in Vault, a list of maps is merged.
+///
+/// HCL turns a block into such a list, and PHP sends an empty map as `[]`.
+pub fn object(value: &Value) -> Option<Cow<'_, Map<String, Value>>> {
+    match value {
+        Value::Object(object) => Some(Cow::Borrowed(object)),
+        Value::Null => Some(Cow::Owned(Map::new())),
+        Value::Array(items) if items.len() == 1 => items[0].as_object().map(Cow::Borrowed),
+        Value::Array(items) if items.iter().all(Value::is_object) => {
+            Some(Cow::Owned(items.iter().filter_map(Value::as_object).flat_map(Map::clone).collect()))
+        }
+        _ => None,
     }
 }
 

@@ -33,3 +33,27 @@ async fn the_vault_client_sees_only_accepted_differences() {
     let [printed, errors] = [&output.stdout, &output.stderr].map(|text| String::from_utf8_lossy(text));
     assert!(output.status.success(), "{printed}{errors}");
 }
+
+/// Runs a script of `tests/compat` that starts both servers itself.
+fn compare(script: &str, arguments: &[String]) {
+    let script = format!("{}/tests/compat/{script}", env!("CARGO_MANIFEST_DIR"));
+    let mut command = Command::new("python3");
+    command.args(["-B", &script, "--keystead", crate::common::BINARY]).args(arguments);
+    let output = command.arg("--vault").arg(crate::common::vault_program()).output().unwrap();
+    let [printed, errors] = [&output.stdout, &output.stderr].map(|text| String::from_utf8_lossy(text));
+    assert!(output.status.success(), "{printed}{errors}");
+}
+
+#[test]
+#[ignore = "tests/run --all: needs HashiCorp Vault"]
+fn each_form_of_a_value_means_what_it_means_in_vault() {
+    compare("input_forms.py", &[]);
+}
+
+#[tokio::test]
+#[ignore = "tests/run --all: needs HashiCorp Vault, PostgreSQL and MariaDB"]
+async fn old_csrs_and_parameters_of_urls_work_as_in_vault() {
+    let (postgres, mariadb) = tokio::join!(Database::start(Kind::Postgres), Database::start(Kind::MariaDb));
+    let (Some(postgres), Some(mariadb)) = (postgres, mariadb) else { return };
+    compare("foreign_formats.py", &[postgres.address.to_string(), mariadb.address.to_string()]);
+}

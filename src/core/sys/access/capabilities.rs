@@ -194,8 +194,7 @@ fn explain(
         return Ok(ResponseBody::data(json::object([("allowed", false.into()), ("reason", reason.into())])));
     };
     let acl = core.policies.acl(&record, unsealed, txn)?;
-    let empty = Map::new();
-    let parameters = fields.parameters.object(&request.data)?.unwrap_or(&empty);
+    let parameters = &*fields.parameters.object(&request.data)?.unwrap_or_default();
     let wrap_ttl_s = fields.wrap_ttl.and_then(|seconds| u64::try_from(seconds.0).ok());
     let mounts = core.mounts.table(&unsealed.barrier, txn)?;
     let mut path = canonical::request_path(&path, capability.operation(), &mounts)?;

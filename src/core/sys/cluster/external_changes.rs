@@ -13,7 +13,7 @@ use crate::{
         ApiError, HandlerResult,
         Operation::{Read, Update},
         ResponseBody,
-        fields::NoFields,
+        fields::{NoFields, Nullable},
         json,
         time::rfc3339,
     },
@@ -35,7 +35,8 @@ pub(in crate::core) fn routes() -> Vec<Route> {
 #[derive(Deserialize, JsonSchema)]
 struct SwitchFields {
     /// Whether the vault may change databases, directories and HSMs, and save scheduled snapshots.
-    enabled: Option<bool>,
+    #[serde(default)]
+    enabled: Nullable<bool>,
 }
 
 fn read(_: &Call<'_>, _: NoFields, txn: &mut Transaction) -> HandlerResult {
@@ -47,8 +48,9 @@ fn read(_: &Call<'_>, _: NoFields, txn: &mut Transaction) -> HandlerResult {
 }
 
 fn write(_: &Call<'_>, fields: SwitchFields, txn: &mut Transaction) -> HandlerResult {
-    let enabled =
-        fields.enabled.ok_or_else(|| ApiError::invalid("missing enabled; set it to true or false"))?;
+    let Nullable::Value(enabled) = fields.enabled else {
+        return Err(ApiError::invalid("missing enabled; set it to true or false"));
+    };
     if enabled != external_changes::are_enabled(txn)? {
         if enabled {
             txn.delete(MountId::VAULT, &PATH)?;

@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, ops::Range};
 use percent_encoding::percent_decode_str;
 
 use super::{Connection, Dialect, Error};
-use crate::secret::SecretString;
+use crate::{logical::fields::parse_bool, secret::SecretString};
 
 const PASSWORD: &str = "{{password}}";
 /// What a read shows in place of a secret.
@@ -50,6 +50,11 @@ impl Address {
     /// Removes and returns an option.
     pub fn take(&mut self, name: &str) -> Option<String> {
         self.options.remove(name)
+    }
+
+    /// Removes and returns an option that is a boolean.
+    pub fn take_flag(&mut self, name: &str) -> Option<bool> {
+        parse_bool(&self.take(name)?)
     }
 
     fn set(&mut self, name: &str, value: String) {

@@ -29,6 +29,12 @@ pub(super) async fn connect(
     connection: &Connection,
 ) -> Result<Box<dyn Session>, Error> {
     let (tls, is_tls_optional) = tls::for_mysql(&mut address, connection)?;
+    // The library cannot enforce these restrictions.
+    if address.take_flag("allowNativePasswords") == Some(false) || address.take("serverPubKey").is_some() {
+        return Err(Error::no_effect(
+            "allowNativePasswords=false and serverPubKey are not supported; remove them from connection_url, and use TLS",
+        ));
+    }
     let host = address.take("host").unwrap_or_else(|| "127.0.0.1".to_owned());
     let options = OptsBuilder::default()
         .socket(host.starts_with('/').then(|| host.clone()))
@@ -37,10 +43,7 @@ pub(super) async fn connect(
         .prefer_socket(false)
         .tcp_keepalive(Some(Duration::from_secs(30)))
         .db_name(address.take("dbname"))
-        .enable_cleartext_plugin(matches!(
-            address.take("allowCleartextPasswords").as_deref(),
-            Some("true" | "1")
-        ))
+        .enable_cleartext_plugin(address.take_flag("allowCleartextPasswords") == Some(true))
         .user(Some(&address.user))
         .pass(Some(address.password.expose()));
     let mut session = Mysql(match Conn::new(options.clone().ssl_opts(tls)).await {

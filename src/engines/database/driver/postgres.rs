@@ -18,7 +18,10 @@ const CLIENT_OPTIONS: &str = "application_name channel_binding connect_timeout d
     keepalives_idle keepalives_interval load_balance_hosts port sslnegotiation target_session_attrs";
 /// Options of Vault's library that have no meaning here.
 const IGNORED_OPTIONS: &str = "client_encoding default_query_exec_mode description_cache_capacity \
-    prefer_simple_protocol sslsni statement_cache_capacity statement_cache_mode";
+    krbspn krbsrvname max_protocol_version prefer_simple_protocol sslsni statement_cache_capacity \
+    statement_cache_mode";
+/// Options of Vault's library that are refused, like unknown ones for TLS.
+const UNSUPPORTED_OPTIONS: [&str; 4] = ["min_protocol_version", "passfile", "service", "servicefile"];
 /// The errors of a transaction that has collided with another. "tuple concurrently updated" is XX000.
 const CONFLICTS: [&str; 3] = ["XX000", "40001", "40P01"];
 const TERMINATE: &str = "SELECT pg_catalog.pg_terminate_backend(pid) FROM pg_catalog.pg_stat_activity";
@@ -71,13 +74,14 @@ fn config(mut address: Address) -> Result<Config, Error> {
         let value = match (name, value.as_str()) {
             ("target_session_attrs", "primary") => "read-write",
             ("target_session_attrs", "standby" | "prefer-standby") => "read-only",
+            ("min_protocol_version", "3.0") => continue,
             (_, value) => value,
         };
         let value = value.replace('\\', r"\\").replace('\'', r"\'").replace(' ', r"\ ");
         if CLIENT_OPTIONS.split(' ').any(|known| known == name) {
             keywords += &format!(" {name}='{value}'");
         } else if !IGNORED_OPTIONS.split(' ').any(|known| known == name) {
-            if name.starts_with("ssl") {
+            if name.starts_with("ssl") || UNSUPPORTED_OPTIONS.contains(&name) {
                 return Err(Error::no_effect(format!(
                     "{name} is not supported; remove it from connection_url"
                 )));

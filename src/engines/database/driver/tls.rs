@@ -93,7 +93,8 @@ pub fn for_mysql(address: &mut Address, connection: &Connection) -> Result<(Opti
         .with_danger_accept_invalid_certs(skip_verify)
         .with_danger_tls_hostname_override(tls.server_name)
         .with_client_identity(identity);
-    Ok((Some(options), mode == "preferred" && !has_certificates))
+    let may_fall_back = mode == "preferred" || address.take_flag("allowFallbackToPlaintext") == Some(true);
+    Ok((Some(options), may_fall_back && !has_certificates))
 }
 
 /// Replaces the error of a handshake by one with a remedy, if the cause is a limit of rustls.

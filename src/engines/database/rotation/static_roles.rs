@@ -11,12 +11,12 @@ use crate::{
     engines::database::{
         connection::Connection,
         failure,
-        roles::{Role, Statements, check_credential},
+        roles::{Role, check_credential},
     },
     framework::{EngineRequest, MountView, NamedRecord},
     logical::{
         ApiError, HandlerResult, ResponseBody,
-        fields::{NoFields, Pairs, Ttl},
+        fields::{NoFields, Pairs, Texts, Ttl},
         record::record,
         settings::{settings, show},
         time::rfc3339,
@@ -38,7 +38,7 @@ settings! {
         /// Time for which a scheduled rotation may be late, at least one hour. Unlimited by default.
         rotation_window: Ttl => |role| Some(role.rotation_window).filter(|window| window.0 > 0),
         /// Statements that give the user `{{name}}` the password `{{password}}`.
-        rotation_statements: Statements,
+        rotation_statements: Texts,
         /// Type of the credential. Only `password` is supported.
         credential_type: String = "password".to_owned(),
         /// Its `password_policy` replaces that of the connection.
@@ -57,6 +57,7 @@ record!(StaticRole);
 
 impl NamedRecord for StaticRole {
     const FOLDER: &'static [&'static str] = &["static-role"];
+    const NAME_MARKS: Option<&'static str> = Some("-.");
 
     fn show(&self, view: &mut MountView) -> Result<Map<String, Value>, ApiError> {
         let (account, mut data) = (self.account(view)?, self.to_json());

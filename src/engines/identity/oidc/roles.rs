@@ -39,6 +39,7 @@ record!(Role);
 
 impl NamedRecord for Role {
     const FOLDER: &'static [&'static str] = &[OIDC, ROLES];
+    const NAME_MARKS: Option<&'static str> = Some("-.");
 
     fn show(&self, _: &mut MountView) -> Result<Map<String, Value>, ApiError> {
         Ok(self.to_json())

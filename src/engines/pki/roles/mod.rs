@@ -141,6 +141,7 @@ record!(Role, added { allowed_ip_sans_cidr: 6 });
 
 impl NamedRecord for Role {
     const FOLDER: &'static [&'static str] = &[FOLDER];
+    const NAME_MARKS: Option<&'static str> = Some("-.");
 
     fn show(&self, _: &mut MountView) -> Result<Map<String, Value>, ApiError> {
         Ok(self.to_json())

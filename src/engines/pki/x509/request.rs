@@ -5,13 +5,14 @@ use std::collections::BTreeSet;
 use keystead_keys::{SignatureAlgorithm, decode_pem};
 use x509_cert::{der::oid::AssociatedOid, request::ExtensionReq};
 use x509_parser::{
-    certification_request::X509CertificationRequest,
-    cri_attributes::ParsedCriAttribute,
+    asn1_rs::{Any, FromDer},
     extensions::{ParsedExtension, X509Extension},
+    oid_registry::OID_X509_EXT_SUBJECT_KEY_IDENTIFIER,
+    x509::AlgorithmIdentifier,
 };
 
 use super::{
-    AltNames, Extension, Name, PublicKey,
+    AltNames, Extension, MAX_BYTES, Name, PublicKey,
     der::{self, Tag},
     extension::Usages,
     is_uri, parse_all,
@@ -40,28 +41,38 @@ impl Csr {
     /// Parses and verifies the field `csr`.
     pub fn from_pem(text: &str) -> Result<Self, ApiError> {
         ensure!(!text.is_empty(), "\"csr\" is empty");
-        let blocks = decode_pem(text).unwrap_or_default();
+        // Like Vault, ignore headers, the spaces of a text that was pasted, and all after the first block.
+        let mut first = String::new();
+        for line in text.lines().map(str::trim).filter(|line| !line.contains(':')) {
+            first += line;
+            if line.starts_with("-----END ") {
+                break;
+            }
+        }
+        let blocks = decode_pem(&first).unwrap_or_default();
         Self::parse(&blocks.first().ok_or_else(|| invalid!("csr contains no data"))?.1)
     }
 
     /// Parses and verifies a request in DER.
     pub fn parse(der: &[u8]) -> Result<Self, ApiError> {
         let malformed = |why: &str| invalid!("certificate request could not be parsed: {why}");
-        let read: X509CertificationRequest<'_> = parse_all(der).map_err(|why| malformed(&why))?;
-        let info = &read.certification_request_info;
+        ensure!(
+            der.len() <= MAX_BYTES,
+            "certificate request could not be parsed: it has more than {MAX_BYTES} bytes"
+        );
+        if Any::from_der(der).is_ok_and(|(rest, _)| !rest.is_empty()) {
+            return Err(malformed("it has trailing data"));
+        }
+        let read = Parts::of(der).ok_or_else(|| malformed("its ASN.1 structure is malformed"))?;
         let mut csr = Self {
-            subject: Name::new(&info.subject),
-            public_key: PublicKey::new(&info.subject_pki),
+            subject: read.subject,
+            public_key: read.public_key,
             names: AltNames::default(),
             is_ca: false,
             usages: None,
             extensions: Vec::new(),
         };
-        for attribute in info.attributes() {
-            if let ParsedCriAttribute::ExtensionRequest(request) = attribute.parsed_attribute() {
-                request.extensions.iter().try_for_each(|extension| csr.add(extension)).map_err(malformed)?;
-            }
-        }
+        read.extensions.iter().try_for_each(|extension| csr.add(extension)).map_err(malformed)?;
         if csr.extensions.iter().map(|extension| &extension.oid).collect::<BTreeSet<_>>().len()
             < csr.extensions.len()
         {
@@ -80,14 +91,11 @@ impl Csr {
         );
         ensure!(key.kind != "rsa" || key.bits >= 2048, "RSA keys < 2048 bits are unsafe and not supported");
         ensure!(
-            signature_algorithm(&read.signature_algorithm).is_some(),
+            signature_algorithm(&read.algorithm).is_some(),
             "the signature algorithm {} of the CSR is not supported; sign it with SHA-256",
-            read.signature_algorithm.algorithm
+            read.algorithm.algorithm
         );
-        ensure!(
-            key.verifies(&read.signature_algorithm, info.raw, &read.signature_value.data),
-            "request signature invalid"
-        );
+        ensure!(key.verifies(&read.algorithm, read.signed, read.signature), "request signature invalid");
         Ok(csr)
     }
 
@@ -101,6 +109,10 @@ impl Csr {
             ParsedExtension::KeyUsage(usage) => self.usages = Some(Usages::new_truncated(usage.flags)),
             ParsedExtension::SubjectAlternativeName(names) => {
                 self.names = AltNames::new(&names.general_names)
+            }
+            // Some tools omit the inner OCTET STRING. A certificate gets its own identifier anyway.
+            ParsedExtension::ParseError { .. } if extension.oid == OID_X509_EXT_SUBJECT_KEY_IDENTIFIER => {
+                return Ok(());
             }
             ParsedExtension::ParseError { .. } => return Err("an extension is malformed"),
             _ => {}
@@ -122,4 +134,58 @@ impl Csr {
         let content = [der::encode(&0_u8), subject.to_vec(), signer.stored().public_key_der()?, attributes];
         super::sign(&der::sequence(content), algorithm, signer)
     }
+}
+
+/// The parts of a request that the vault uses.
+///
+/// The library's parser of a whole request refuses attributes of older tools, such as a challenge
+/// password in another string type.
+struct Parts<'a> {
+    signed: &'a [u8],
+    subject: Name,
+    public_key: PublicKey,
+    extensions: Vec<X509Extension<'a>>,
+    algorithm: AlgorithmIdentifier<'a>,
+    signature: &'a [u8],
+}
+
+impl<'a> Parts<'a> {
+    fn of(request: &'a [u8]) -> Option<Self> {
+        let [signed, algorithm, signature] = children(request)?[..] else { return None };
+        let content = children(signed)?;
+        let [_version, subject, key, ref optional @ ..] = content[..] else { return None };
+        let mut extensions = Vec::new();
+        for attribute in optional.first().map_or(Some(Vec::new()), |attributes| children(attributes))? {
+            let [kind, values] = children(attribute)?[..] else { return None };
+            if kind == der::encode(&ExtensionReq::OID)
+                && let Some(requested) = children(values)?.first()
+            {
+                for extension in children(requested)? {
+                    extensions.push(parse_all(extension).ok()?);
+                }
+            }
+        }
+        Some(Self {
+            signed,
+            subject: Name::new(&parse_all(subject).ok()?),
+            public_key: PublicKey::new(&parse_all(key).ok()?),
+            extensions,
+            algorithm: parse_all(algorithm).ok()?,
+            // A BIT STRING begins with the number of its unused bits.
+            signature: Any::from_der(signature).ok()?.1.data.strip_prefix(&[0])?,
+        })
+    }
+}
+
+/// Returns the encoded members of a sequence or a set.
+fn children(der: &[u8]) -> Option<Vec<&[u8]>> {
+    let ([], outer) = Any::from_der(der).ok()? else { return None };
+    let mut rest = outer.data;
+    let mut members = Vec::new();
+    while !rest.is_empty() {
+        let (after, _) = Any::from_der(rest).ok()?;
+        members.push(&rest[..rest.len() - after.len()]);
+        rest = after;
+    }
+    outer.header.is_constructed().then_some(members)
 }
