@@ -391,6 +391,10 @@ async fn start(config: ReplicaConfig, requests: runtime::Handle) -> Result<Repli
         transfers: transfers.clone(),
         announced,
         acknowledgements,
+        log: log.clone(),
+        state: state.clone(),
+        fence: fence.clone(),
+        application: application.clone(),
     });
 
     let connections = Arc::new(Connections::default());
@@ -403,6 +407,7 @@ async fn start(config: ReplicaConfig, requests: runtime::Handle) -> Result<Repli
         tls: tls.clone(),
         state: state.clone(),
         application: application.clone(),
+        fence: fence.clone(),
         read_index: read_index.clone(),
         contact: contact.clone(),
         requests,

@@ -3,7 +3,8 @@
 //! The leader confirms a read by its lease, for the time [`READ_LEASE`]. An older lease, a suspended
 //! machine or the option to trust no clock cost a round of acknowledgements instead. A standby
 //! requests the leader's index, in one exchange for all waiting reads, and waits until it has
-//! applied that entry.
+//! applied that entry. It also sends the term and index of its last applied entry, and stops serving
+//! if the leader does not have that entry.
 
 use std::{
     sync::Arc,
@@ -11,7 +12,7 @@ use std::{
 };
 
 use bytes::{BufMut, Bytes, BytesMut};
-use keystead_storage::Safety;
+use keystead_storage::{EncryptedState, RaftLog, Safety};
 use openraft::{Instant as _, raft::linearizable_read::LinearizerOption};
 use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
@@ -21,10 +22,13 @@ use super::{
     transfer::LeadershipTransfers,
 };
 use crate::{
+    application::Application,
     clock::{ClusterClock, SuspendWatch},
     cluster_view::ClusterView,
     codec::Reader,
     consensus::{ReadBarrier, ReadError, wait_until_leader_replaced},
+    log::conflict::{self, EntryId},
+    state::machine::Fence,
     timeouts::{READ_LEASE, Timeouts},
     transport::{
         conn::{CallError, Method},
@@ -56,6 +60,14 @@ pub(crate) struct ReadContext {
     pub announced: Arc<AnnouncedCommit>,
     /// The messages that the other voters have answered.
     pub acknowledgements: Arc<Acknowledgements>,
+    /// The log of this node.
+    pub log: Arc<dyn RaftLog>,
+    /// The state of this node.
+    pub state: Arc<dyn EncryptedState>,
+    /// Keeps the state from changing after a conflict with the leader.
+    pub fence: Arc<Fence>,
+    /// Stops serving after such a conflict.
+    pub application: Arc<dyn Application>,
 }
 
 /// Confirms linearizable reads on any node (Raft dissertation, section 6.4).
@@ -123,14 +135,34 @@ impl ReadIndex {
     }
 
     /// Answers the ReadIndex request of a standby, on the leader.
-    /// The answer is `index[8] cluster_time_ms[8]`.
-    pub(crate) async fn answer(&self) -> Result<Bytes, ReadError> {
+    ///
+    /// The request is `term[8] index[8]` of the standby's last applied entry, or empty from a release
+    /// below feature level 6. Such a release ignores the request, and sends no entry in its answer.
+    pub(crate) async fn answer(&self, request: Bytes) -> Result<Bytes, ReadError> {
         let barrier = self.context.leader_barrier().await?;
-        let mut out = BytesMut::with_capacity(16);
-        out.put_u64(barrier.applied_index);
-        out.put_u64(barrier.cluster_time_ms);
-        Ok(out.freeze())
+        let shared = match read_entry(&mut Reader::new(request)) {
+            Some(applied) => Some(self.context.compare(applied, &barrier).await?),
+            None => None,
+        };
+        Ok(encode_answer(&barrier, shared))
     }
+}
+
+/// Returns `index[8] cluster_time_ms[8]`, and the last entry that the standby's log can share with this one.
+fn encode_answer(barrier: &ReadBarrier, shared: Option<EntryId>) -> Bytes {
+    let mut out = BytesMut::with_capacity(32);
+    out.put_u64(barrier.applied_index);
+    out.put_u64(barrier.cluster_time_ms);
+    out.extend(shared.into_iter().flat_map(encode_entry));
+    out.freeze()
+}
+
+fn encode_entry(entry: EntryId) -> Vec<u8> {
+    [entry.term, entry.index].map(u64::to_be_bytes).concat()
+}
+
+fn read_entry(reader: &mut Reader) -> Option<EntryId> {
+    Some(EntryId { term: reader.u64().ok()?, index: reader.u64().ok()? })
 }
 
 impl ReadContext {
@@ -238,12 +270,49 @@ impl ReadContext {
         }
     }
 
+    /// Looks for the last applied entry of a standby in the log of this leader.
+    ///
+    /// The entry was committed before `barrier` confirmed the leadership, so the log must have it.
+    async fn compare(&self, applied: EntryId, barrier: &ReadBarrier) -> Result<EntryId, ReadError> {
+        let is_own = applied.term == barrier.own_term && applied.index <= barrier.applied_index;
+        if is_own || Safety::LeaseCheck.is_off() {
+            return Ok(applied);
+        }
+        let shared = self.last_possible_match(applied).await?;
+        // Only a present leader may make a standby stop.
+        if shared != applied && self.ask_majority().await?.0 != barrier.own_term {
+            return Err(ReadError::NoLeader);
+        }
+        Ok(shared)
+    }
+
+    async fn last_possible_match(&self, other: EntryId) -> Result<EntryId, ReadError> {
+        let log = Arc::clone(&self.log);
+        let search = tokio::task::spawn_blocking(move || conflict::last_possible_match(&*log, other));
+        // A read can fail because its entry has just been purged. A failure of the disk stops the node elsewhere.
+        search.await.ok().and_then(Result::ok).ok_or(ReadError::Timeout)
+    }
+
+    /// Stops this standby, because the leader's log does not have its entry `applied`, but at most `shared`.
+    async fn stop_for_conflict(&self, leader: u64, applied: EntryId, shared: EntryId) -> ReadError {
+        let shared = self.last_possible_match(shared).await.unwrap_or(shared);
+        let indexes = shared.index.saturating_add(1).min(applied.index)..=applied.index;
+        let reason = conflict::describe(&indexes, &self.view.directory.current().node_id_of(leader));
+        self.fence.set(&reason);
+        self.application.fence(&reason);
+        ReadError::Sealed
+    }
+
     /// Requests the leader's index and waits for it.
     async fn standby_barrier(&self) -> Result<ReadBarrier, ReadError> {
         let leader = self.view.leader().ok_or(ReadError::NoLeader)?;
         let timeouts = self.view.timeouts;
+        let applied = self.state.applied().log_id.unwrap_or_default();
+        let applied = EntryId { term: applied.term, index: applied.index };
+        let request = encode_entry(applied);
         // The leader may have to ask the majority before it answers.
-        let call = self.pool.call(leader, Channel::ReadIndex, Method::ReadIndex, &[], timeouts.answer() * 2);
+        let call =
+            self.pool.call(leader, Channel::ReadIndex, Method::ReadIndex, &request, timeouts.answer() * 2);
         let answer = tokio::select! {
             biased;
             answer = call => answer.map_err(|error| {
@@ -258,6 +327,9 @@ impl ReadContext {
         let malformed = |_| ReadError::NoLeader;
         let index = reader.u64().map_err(malformed)?;
         let cluster_time_ms = reader.u64().map_err(malformed)?;
+        if let Some(shared) = read_entry(&mut reader).filter(|shared| *shared != applied) {
+            return Err(self.stop_for_conflict(leader, applied, shared).await);
+        }
         self.clock.record_leader_time(cluster_time_ms);
         let applied_index = self.catch_up(index).await?;
         Ok(ReadBarrier { applied_index, cluster_time_ms, own_term: 0, by_lease: false })

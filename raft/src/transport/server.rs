@@ -53,7 +53,7 @@ use crate::{
     },
     leadership::{monitor::LeaderContact, node_status::NodeStatus, read_index::ReadIndex},
     membership::site_changes::SiteChanges,
-    state::{snapshot_receiver::SnapshotReceiver, verification},
+    state::{machine::Fence, snapshot_receiver::SnapshotReceiver, verification},
     types::{RaftEntry, TypeConfig},
 };
 
@@ -94,6 +94,8 @@ pub(crate) struct Server {
     pub application: Arc<dyn Application>,
     /// Answers ReadIndex requests.
     pub read_index: ReadIndex,
+    /// Says whether the state of this node must stay as it is.
+    pub fence: Arc<Fence>,
     /// Records messages of the leader.
     pub contact: Arc<LeaderContact>,
     /// Runtime for forwarded requests.
@@ -472,6 +474,9 @@ impl Server {
             Method::PreVote => self.vote(body, true).await,
             Method::TransferLeader => self.transfer_leader(body).await,
             Method::Heartbeat => self.heartbeat(caller, body).await,
+            Method::SnapshotBegin | Method::SnapshotEnd if self.fence.reason().is_some() => {
+                Err("this node has stopped, and keeps its data".into())
+            }
             Method::SnapshotBegin => {
                 let bytes = self.snapshots.begin(sender, body).await?;
                 tracing::info!(from = caller.hello.node_id, bytes, "receiving a snapshot");
@@ -502,7 +507,7 @@ impl Server {
                 tested.map(|()| Bytes::new()).map_err(|_| "internal error".to_string())
             }
             Method::Digest => verification::answer_digest_request(self.state.clone(), &body).await,
-            Method::ReadIndex => self.read_index.answer().await.map_err(|error| error.to_string()),
+            Method::ReadIndex => self.read_index.answer(body).await.map_err(|error| error.to_string()),
         }
     }
 

@@ -265,6 +265,47 @@ async fn old_disk_image_that_met_no_leader_does_not_undo_a_known_commit() {
 }
 
 #[tokio::test]
+async fn node_with_writes_that_the_cluster_has_lost_serves_nothing() {
+    // The log of the new leader ends before that of the former one, or after it.
+    for new_writes in [1, 30] {
+        let (cluster, [former, behind, old]) = start().await;
+        cluster.at(behind).kill();
+        let image = cluster.directory().join("early-image");
+        cluster.at(old).kill();
+        copy_directory(&cluster.at(old).data_dir(), &image).unwrap();
+        cluster.start_and_unseal(old).await.unwrap();
+        cluster.wait_writable(former, TIMEOUT).await.unwrap();
+        for _ in 0..15 {
+            cluster.at(former).put("lost", &json!({})).await.unwrap();
+        }
+        cluster.at(old).kill();
+        cluster.at(former).stop().await.unwrap();
+        std::fs::remove_dir_all(cluster.at(old).data_dir()).unwrap();
+        std::fs::rename(&image, cluster.at(old).data_dir()).unwrap();
+        // The lost writes may have the next term, which these two nodes do not know. So they elect several times.
+        for _ in 0..3 {
+            cluster.at(behind).kill();
+            cluster.at(old).kill();
+            cluster.start_and_unseal_together(&[behind, old]).await.unwrap();
+            cluster.wait_writable(old, TIMEOUT).await.unwrap();
+        }
+        for _ in 0..new_writes {
+            cluster.at(old).put("new", &json!({})).await.unwrap();
+        }
+
+        let node = cluster.at(former);
+        node.start().await.unwrap();
+        for share in &cluster.shares()[..3] {
+            node.call("PUT", "sys/unseal", Some(&json!({ "key": share }))).await.unwrap();
+        }
+        assert!(!matches!(node.get("lost").await, Ok(Some(_))), "it has served its own history");
+        wait_for_warning(node, "does not have: at least the indexes").await;
+        assert_eq!(node.call("GET", "sys/health?standbyok=true", None).await.unwrap().status, 500);
+        cluster.wait_writable(old, TIMEOUT).await.unwrap();
+    }
+}
+
+#[tokio::test]
 async fn safe_to_stop_tests_the_links_that_an_idle_cluster_does_not_use() {
     let (cluster, [leader, one, other]) = start().await;
     assert_eq!(reasons_against_stop(&cluster, leader, leader).await, "[]");
