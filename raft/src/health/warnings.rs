@@ -291,6 +291,10 @@ impl MemberWarnings {
         if self.view.follows_a_leader() {
             return None;
         }
+        // Members that refuse this node are running, so a recovery would be the wrong remedy.
+        if self.pool.refusal() == Some(Refusal::KeyNotPinned) {
+            return None;
+        }
         let voters: Vec<u64> = self.view.raft.voter_ids().collect();
         let silent = voters.iter().filter(|id| self.view.time_since_contact(**id) > MAX_SILENCE).count();
         if voters.len() - silent > voters.len() / 2 {

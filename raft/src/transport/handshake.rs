@@ -116,7 +116,9 @@ pub enum Refusal {
     )]
     Removed,
     /// The directory pins another TLS key for the caller.
-    #[error("the directory pins another TLS key for this node")]
+    #[error(
+        "the directory pins another TLS key for this node, so its data directory is probably an old copy; stop it, run `keystead operator raft rebuild -config=FILE` and start it: it joins as a new member"
+    )]
     KeyNotPinned,
     /// The caller has another epoch: one of the clusters was recovered from lost quorum.
     #[error(

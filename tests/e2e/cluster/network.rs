@@ -306,6 +306,33 @@ async fn node_with_writes_that_the_cluster_has_lost_serves_nothing() {
 }
 
 #[tokio::test]
+async fn image_from_before_a_rotation_of_keys_names_the_remedy() {
+    let (cluster, [leader, _, old]) = start().await;
+    let (node, image) = (cluster.at(old), cluster.directory().join("image"));
+    node.kill();
+    copy_directory(&node.data_dir(), &image).unwrap();
+    cluster.start_and_unseal(old).await.unwrap();
+    let rotated = cluster.cli(leader).run(&["operator", "raft", "rotate-keys"]).await.unwrap();
+    assert_eq!(rotated.code, 0, "{}", rotated.stderr);
+    wait::until("the end of the rotation", TIMEOUT, || async {
+        let keys = cluster.cli(leader).run(&["operator", "raft", "key-status"]).await.unwrap().stdout;
+        let is_current = keys.lines().any(|line| line.starts_with(&node.name()) && line.ends_with("current"));
+        if is_current && node.log().contains("uses a new TLS key") { Ok(()) } else { Err(keys) }
+    })
+    .await
+    .unwrap();
+    node.kill();
+    std::fs::remove_dir_all(node.data_dir()).unwrap();
+    std::fs::rename(&image, node.data_dir()).unwrap();
+    node.start().await.unwrap();
+    wait_for_warning(node, "is probably an old copy").await;
+    // By then, the node has heard nothing from the others for long enough to doubt the quorum.
+    wait_for_warning(node, &cluster.at(leader).name()).await;
+    let status = node.seal_status().await.unwrap().to_string();
+    assert!(!status.contains("raft recover"), "{status}");
+}
+
+#[tokio::test]
 async fn safe_to_stop_tests_the_links_that_an_idle_cluster_does_not_use() {
     let (cluster, [leader, one, other]) = start().await;
     assert_eq!(reasons_against_stop(&cluster, leader, leader).await, "[]");
