@@ -114,13 +114,10 @@ impl VaultNode {
             }
             done
         };
-        if needs_rewrap(&config, &**seal, key_id) {
-            return Ok(rewrap().await);
-        }
         let mut entries = config.auto_seals();
         let Some(entry) = entries.find(|(entry, _)| entry.name == seal.name() && entry.kind() == seal.kind())
         else {
-            return Ok(true);
+            return Ok(!needs_rewrap(&config, &**seal, key_id) || rewrap().await);
         };
         let opened = config.unwrap_root_with_seal(&**seal, entry).await;
         // The keys of the old and the new seal can have the same id, such as on two transit servers.
@@ -128,6 +125,9 @@ impl VaultNode {
             return Ok(rewrap().await);
         }
         match opened {
+            // A copy under another key is older only if this node can decrypt it. Otherwise the node may
+            // have missed a rotation, and would bring the retired key back.
+            Ok(_) if needs_rewrap(&config, &**seal, key_id) => Ok(rewrap().await),
             Ok(_) => {
                 self.settings.seals.record_migrated(seal.name());
                 Ok(true)
@@ -136,8 +136,8 @@ impl VaultNode {
                 Err(fault)
             }
             Err(error) => Err(SealError::WrongKey(format!(
-                "{error}; this seal works, but cannot unseal the vault after a restart: restore its key, or, if its present \
-                 key is the right one, run `keystead hsm sync`"
+                "{error}; this seal works, but cannot unseal the vault after a restart: restore its key, give this \
+                 node the seal block of the others, or, if its present key is the right one, run `keystead hsm sync`"
             ))),
         }
     }

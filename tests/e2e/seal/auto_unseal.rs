@@ -161,8 +161,10 @@ async fn a_rotated_hsm_key_encrypts_the_root_key_again() {
     node.kill();
     fs::remove_file(keys.path("west")).unwrap();
     node.start().await.unwrap();
-    // The health check creates a key in the seal, and the leader wraps the root key with it.
+    // The health check creates a key in the seal. Only the operator knows that it is newer than the lost one.
     wait_until_unsealed(node).await;
+    wait_for_seal_status(node, "to warn", |status| has_warning(status, "\"west\" does not work")).await;
+    node.call("PUT", "sys/seal-backend-sync", Some(&json!({}))).await.unwrap().ok().unwrap();
     let rewrapped = || async {
         let metrics = node.call("GET", "sys/metrics?format=prometheus", None).await?.text();
         let done =
@@ -558,4 +560,50 @@ async fn a_seal_is_replaced_without_names_as_in_vault() {
     fs::remove_file(keys.path("old")).unwrap();
     restart_with_seals(&cluster, &[stanza("there.new", "")]).await;
     wait_until_unsealed(cluster.at(0)).await;
+}
+
+#[tokio::test]
+async fn node_with_an_old_seal_does_not_bring_its_key_back() {
+    let key =
+        |role: &str, id: &str| format!("{role}_key = \"{}\"\n{role}_key_id = \"{id}\"\n", id.repeat(32));
+    let seal = |keys: String| format!("seal \"static\" {{\n{keys}}}");
+    let cluster =
+        Box::pin(with_seals(three_nodes(), vec![seal(key("current", "a1"))]).start()).await.unwrap();
+    init(&cluster).await;
+    cluster.wait_for_voters(3, TIMEOUT).await.unwrap();
+    wait_until_unsealed(cluster.at(2)).await;
+    cluster.kill_together(&[0, 1, 2]).unwrap();
+    for node in &cluster.nodes()[..2] {
+        node.configure(|config| {
+            config.lines.retain(|line| !line.starts_with("seal "));
+            config.lines.push(seal(key("current", "b2") + &key("previous", "a1")));
+        });
+        node.start().await.unwrap();
+    }
+    let leader = cluster.leader_among(&[0, 1], TIMEOUT).await.unwrap();
+    let rewrapped = "this seal has encrypted the root key";
+    wait::until(rewrapped, TIMEOUT, || async {
+        let log = cluster.at(leader).log();
+        if log.contains(rewrapped) { Ok(()) } else { Err(log) }
+    })
+    .await
+    .unwrap();
+    // Alone, the third node unseals itself from its old state.
+    let old = cluster.at(2);
+    cluster.kill_together(&[0, 1]).unwrap();
+    old.start().await.unwrap();
+    wait_until_unsealed(old).await;
+    cluster.at(leader).start().await.unwrap();
+    wait::until("the node with the old seal leads", TIMEOUT, || async {
+        match cluster.leader_among(&[leader, 2], TIMEOUT).await.unwrap() {
+            2 => Ok(()),
+            other => Err(cluster.at(other).call("PUT", "sys/step-down", None).await.unwrap().text()),
+        }
+    })
+    .await
+    .unwrap();
+    // This request tests the seals at once.
+    let reasons = old.call("GET", "sys/ha/safe-to-stop", None).await.unwrap().text();
+    assert!(reasons.contains("none of its seals works"), "{reasons}");
+    assert!(!old.log().contains(rewrapped));
 }
