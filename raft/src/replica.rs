@@ -173,6 +173,11 @@ impl Replica {
         self.view.node_status(raft_id)
     }
 
+    /// Returns the Raft ids of the voters, as far as this node knows them.
+    pub fn voters(&self) -> Vec<u64> {
+        self.view.raft.voter_ids().collect()
+    }
+
     /// Returns the maximum size of a log entry in bytes, which all nodes share.
     pub fn max_entry_size(&self) -> u64 {
         self.max_entry_size

@@ -346,7 +346,7 @@ impl Directory {
     }
 
     /// Returns the node id of the member with this Raft id, or else the Raft id in hexadecimal.
-    pub(crate) fn node_id_of(&self, raft_id: u64) -> String {
+    pub fn node_id_of(&self, raft_id: u64) -> String {
         let member = self.member(raft_id);
         member.map_or_else(|| format!("{raft_id:016x}"), |member| member.node_id.clone())
     }

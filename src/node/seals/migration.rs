@@ -69,6 +69,20 @@ impl VaultNode {
         (left && config.recovery.is_some() && seals.enabled().is_empty()).then_some(Migration::ToShares)
     }
 
+    /// Refuses the keys for a migration on a node without a vote, because only a leader can carry it out.
+    pub(in crate::node) fn check_can_migrate(&self) -> Result<(), ApiError> {
+        let Some(replica) = self.replica() else { return Ok(()) };
+        let voters = replica.voters();
+        match voters.first() {
+            Some(voter) if !voters.contains(&replica.raft_id()) => Err(ApiError::invalid(format!(
+                "this node has no vote, so it cannot carry out the seal migration; run `keystead operator unseal \
+                 -migrate` on a voter, such as {}",
+                replica.directory().node_id_of(*voter)
+            ))),
+            _ => Ok(()),
+        }
+    }
+
     /// Handles a recovery key with `migrate` for a migration that needs no key holders.
     /// The leader replaces one auto seal by another by itself, and one node migrates the whole
     /// cluster, but Vault's procedures enter the keys on each node. On a standby, the seal status

@@ -138,10 +138,15 @@ impl Seals {
                 "a key in a file unseals this vault, which protects nothing: use it for development only";
             warnings.push(Warning::public(text.to_owned()));
         }
+        let remedy = if entries.is_empty() {
+            "`keystead operator unseal -migrate` on a voter"
+        } else {
+            "`keystead hsm sync`"
+        };
         for seal in self.enabled() {
             if !entries.iter().any(|entry| entry.name == seal.name() && entry.kind() == seal.kind()) {
                 warnings.push(Warning::public(format!(
-                    "the root key is not encrypted by the seal \"{}\", which therefore cannot unseal this vault: run `keystead hsm sync`",
+                    "the root key is not encrypted by the seal \"{}\", which therefore cannot unseal this vault: run {remedy}",
                     seal.name()
                 )));
             }

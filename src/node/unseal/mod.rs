@@ -135,6 +135,7 @@ impl VaultNode {
                 let text = "can't perform a seal migration, no migration seal found";
                 return Err(ApiError::Internal(text.into()));
             }
+            (Some(_), true) => self.check_can_migrate()?,
             (Some(_), false) if !unsealed => {
                 let text = "migrate option not provided and seal migration is pending";
                 return Err(ApiError::Internal(text.into()));

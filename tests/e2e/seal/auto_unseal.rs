@@ -607,3 +607,24 @@ async fn node_with_an_old_seal_does_not_bring_its_key_back() {
     assert!(reasons.contains("none of its seals works"), "{reasons}");
     assert!(!old.log().contains(rewrapped));
 }
+
+#[tokio::test]
+async fn migration_is_refused_on_a_node_without_a_vote() {
+    let keys = SealKeyFiles::new();
+    let cluster = Box::pin(three_nodes().ready()).await.unwrap();
+    let leader = cluster.leader().await.unwrap();
+    let node = cluster.at(cluster.others(leader)[0]);
+    let body = json!({ "server_id": node.name() });
+    cluster.at(leader).call("PUT", "sys/storage/raft/demote", Some(&body)).await.unwrap().ok().unwrap();
+    // The read waits until the node has the change.
+    node.get("a").await.unwrap();
+    node.stop().await.unwrap();
+    node.start().await.unwrap();
+    restart_with_seals(&cluster, &keys.stanzas(&["file"])).await;
+    wait_for_seal_status(node, "to name the next step", |status| has_warning(status, "-migrate` on a voter"))
+        .await;
+    let refused = enter_shares(node, &cluster.shares()[..1], true).await;
+    assert!(refused.errors().contains("this node has no vote"), "{}", refused.text());
+    assert_eq!(enter_shares(cluster.at(leader), &cluster.shares()[..3], true).await.status, 200);
+    wait_until_unsealed(node).await;
+}
