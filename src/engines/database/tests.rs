@@ -24,8 +24,8 @@ struct Vault(TestNode);
 fn connection(host: &str, user: &str, password: &str) -> Value {
     fake::with(host, |server| server.users.insert(user.to_owned(), password.to_owned()));
     json!({
-        "plugin_name": "mysql-database-plugin", "allowed_roles": "*", "username": user, "password": password,
-        "connection_url": format!("{}@tcp({host})/?fake=1", "{{username}}:{{password}}"),
+        "plugin_name": "postgresql-database-plugin", "allowed_roles": "*", "username": user, "password": password,
+        "connection_url": format!("postgres://{}@{host}/?fake=1", "{{username}}:{{password}}"),
         "root_rotation_statements": ALTER, "max_idle_connections": -1,
     })
 }
@@ -262,7 +262,7 @@ async fn imported_password_has_a_time_of_rotation() {
 #[tokio::test(start_paused = true)]
 async fn edited_url_keeps_its_masked_password() {
     let vault = Vault::start().await;
-    for url in ["vault:first@tcp(a)/?fake=1", "vault:xxxxx@tcp(a)/?fake=1&timeout=5s"] {
+    for url in ["postgres://vault:first@a/?fake=1", "postgres://vault:xxxxx@a/?fake=1&connect_timeout=5"] {
         vault
             .write("db/config/c", json!({ "connection_url": url, "verify_connection": false }))
             .await
@@ -280,4 +280,13 @@ async fn invalid_name_matches_no_route() {
             Err(ApiError::UnsupportedPath { authenticated: true })
         );
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn older_lease_does_not_take_a_group_for_its_user() {
+    let vault = Vault::start().await;
+    vault.role(&format!("{CREATE}; {CREATE_WITH_PREFIX}"), "").await;
+    let user = vault.user_at(5).await;
+    fake::with("a", |server| server.locked.insert(field(&user, "username").to_owned()));
+    assert!(vault.revoke(&user).await.unwrap_err().to_string().contains("cannot tell which account"));
 }

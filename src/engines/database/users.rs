@@ -6,7 +6,7 @@ use bincode::{Decode, Encode};
 
 use super::{
     credentials,
-    driver::{Account, Error, ErrorKind, Job, Pool, Sighting, server_id},
+    driver::{Account, Dialect, Error, ErrorKind, Job, Pool, Sighting, server_id},
     failure,
     former::Servers,
     names,
@@ -81,17 +81,15 @@ pub fn create(request: &EngineRequest<'_>, _: NoFields, view: &mut MountView) ->
         let expires_ms = lease.expires_ms.saturating_add(EXPIRY_MARGIN_MS);
         async move {
             let job = Job::Create { password: &password, expires_ms, rollback: &role.rollback_statements.0 };
-            let mut found =
+            let found =
                 pool.run(job, &user.account, &role.creation_statements.0).await.map_err(call_error)?;
-            // The password belongs to another user than one without a login.
-            found.retain(|login| !login.is_locked);
             user.sighting = Added(Sighting::of(found));
             Ok(Created {
                 data: json::object([
                     ("username", user.account.name.clone().into()),
                     ("password", password.expose().into()),
                 ]),
-                warnings: Vec::from_iter(user.warning()),
+                warnings: Vec::from_iter(user.warning(pool.connection.dialect())),
                 secret: stores_sighting.then_some(user),
             })
         }
@@ -104,17 +102,24 @@ pub fn create(request: &EngineRequest<'_>, _: NoFields, view: &mut MountView) ->
 
 impl User {
     /// Returns the warning for a new user that the vault cannot find.
-    fn warning(&self) -> Option<String> {
+    fn warning(&self, dialect: Dialect) -> Option<String> {
         let consequence = if self.revocation_statements.0.is_empty() {
             "The role has no revocation_statements, so the revocation of this lease will fail until you add them."
         } else {
             "This lease ends only when the role's revocation_statements succeed."
         };
+        let remedy = match dialect {
+            Dialect::Postgres => {
+                "To change the names of users, use username_template instead of the statements."
+            }
+            Dialect::Mysql => {
+                "Let the vault read mysql.user, and change the names of users only with username_template."
+            }
+        };
         (*self.sighting == Sighting::NotFound).then(|| {
             format!(
-                "The vault cannot find a user {:?} that can log in, so it cannot end its access by itself. {consequence} \
-                 To change the names of users, use username_template. If a MySQL procedure creates them, let the \
-                 vault read mysql.user.",
+                "The vault cannot find a user {:?} that can log in, so it cannot close its sessions or check its \
+                 revocation. {consequence} {remedy}",
                 self.account.name
             )
         })

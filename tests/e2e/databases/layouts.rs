@@ -149,3 +149,37 @@ async fn mariadb_user_with_ed25519_is_rotated() {
         "Access denied",
     );
 }
+
+#[tokio::test]
+#[ignore = "tests/run --all: needs MariaDB"]
+async fn mariadb_lease_stays_after_a_revocation_that_did_half_of_its_work() {
+    let Some(db) = Database::start(Kind::MariaDb).await else { return };
+    let cluster = one_node().ready().await.unwrap();
+    let mount = Mount::new(cluster.at(0), &db).await;
+    let role = |second: &str| {
+        let revoke = ["DROP USER '{{name}}'@'127.%'", second];
+        json!({ "then": "CREATE USER '{{name}}_ro' IDENTIFIED BY '{{password}}'", "revocation_statements": revoke })
+    };
+    mount.role("two", role("nonsense")).await;
+    let user = mount.user("two").await.unwrap();
+    for _ in 0..2 {
+        assert_fails(mount.lease("revoke", &user).await, "nonsense");
+    }
+    mount.role("two", role("DROP USER '{{name}}_ro'")).await;
+    mount.lease("revoke", &user).await.unwrap();
+    assert_eq!(mount.users(), 0);
+
+    // A session that the vault may not close does not protect its user, but keeps the lease.
+    db.sql("REVOKE CONNECTION ADMIN ON *.* FROM keeper");
+    mount.write("db/reset/main", json!({})).await;
+    let user = mount.user("app").await.unwrap();
+    let mut session =
+        db.command(&user.name, &user.password, "SELECT SLEEP(300)").stderr(Stdio::null()).spawn().unwrap();
+    until("the session is open", || mount.sessions(&user.name) > 0).await;
+    assert_fails(mount.lease("revoke", &user).await, "needs CONNECTION ADMIN");
+    assert_eq!((mount.users(), mount.leases("app").await), (0, 1));
+    db.sql("GRANT CONNECTION ADMIN ON *.* TO keeper");
+    mount.write("db/reset/main", json!({})).await;
+    mount.lease("revoke", &user).await.unwrap();
+    assert!(!session.wait().unwrap().success());
+}

@@ -149,7 +149,7 @@ impl Outcome {
             ))),
             (false, _) => Err(ApiError::invalid(format!(
                 "failed to revoke {} of the leases ({}). The vault keeps trying. Correct the cause and repeat the \
-                 request, or remove the secrets yourself and use `lease revoke -force -prefix`",
+                 request, or remove the secrets yourself and use `lease revoke -force -prefix LEASE_ID`",
                 failed.len(),
                 named.join("; ")
             ))),

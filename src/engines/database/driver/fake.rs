@@ -112,7 +112,11 @@ impl Session for Fake {
     }
 
     fn find<'a>(&'a mut self, account: &'a Account, _: &'a [String]) -> Reply<'a, Vec<Login>> {
-        let login = Login { quoted: account.name.clone(), id: "%".to_owned(), is_locked: false };
+        let login = Login {
+            quoted: account.name.clone(),
+            id: "%".to_owned(),
+            is_locked: with(&self.0, |server| server.locked.contains(&account.name)),
+        };
         self.step(|server| Some(Vec::from_iter(server.users.contains_key(&account.name).then_some(login))))
     }
 

@@ -48,7 +48,9 @@ pub enum Sighting {
 
 impl Sighting {
     /// Describes the result of a look-up.
-    pub fn of(logins: Vec<Login>) -> Self {
+    pub fn of(mut logins: Vec<Login>) -> Self {
+        // A role without a login can be the group of the user that has the password.
+        logins.retain(|login| !login.is_locked);
         if logins.is_empty() {
             Self::NotFound
         } else {
@@ -206,40 +208,65 @@ impl Steps<'_> {
         let found = self.find().await?;
         let is_known = match sighting {
             Sighting::Found(_) | Sighting::Pending => true,
-            Sighting::Unknown => !found.is_empty(),
+            Sighting::Unknown => found.iter().any(|login| !login.is_locked),
             Sighting::NotFound => false,
         };
         // An open transaction of the user could block the next step.
         _ = self.session.close_sessions(name, &self.ids).await;
         // If the vault cannot remove the login itself, the statements of the role may still do that.
         let is_locked = self.lock(&found).await.is_ok() && !found.is_empty();
+        let mut is_closed = false;
         if is_locked {
-            // The vault may need the user to close its sessions, so it stays until they have ended.
-            self.close_all_sessions().await?;
+            match self.close_all_sessions().await {
+                // PostgreSQL may need the role to close its sessions, so it stays until they have ended.
+                Err(error) if self.dialect == Dialect::Postgres => return Err(error),
+                // MySQL needs only the name, and a drop takes privileges away from open sessions.
+                result => is_closed = result.is_ok(),
+            }
         }
         if !is_known && statements.is_empty() {
             return Err(Error::no_effect(format!(
-                "the vault cannot tell which account was created for {name:?}; give the role revocation_statements that drop it"
+                "the vault cannot tell which account was created for {name:?}; give the role revocation_statements that drop it, or force the revocation if the account is gone"
             )));
         }
-        let removed = self.remove(&found, statements).await;
-        if removed.as_ref().is_err_and(|error| !is_known || error.kind == ErrorKind::Unknown) {
-            return removed;
+        if is_known && found.is_empty() {
+            self.clean_up(statements).await?;
+        } else if let Err(error) = self.remove(&found, statements).await {
+            let context = format!("{name:?} has lost its login, but cannot be dropped");
+            return Err(if is_locked && is_known { error.context(context) } else { error });
         }
+        if !is_known {
+            tracing::warn!(
+                user = name,
+                "revocation statements have run, but the vault cannot check their effect"
+            );
+        }
+        // Statements can succeed and keep the user, but it must not keep its login.
         let left = self.find().await?;
-        match removed {
-            // Statements can succeed and keep the user, but it must not keep its login.
-            Ok(()) => self.lock(&left).await?,
-            // The statements may expect a user that an earlier attempt or an administrator has dropped.
-            Err(error) if left.is_empty() => {
-                tracing::warn!(user = name, %error, "a database user is gone, but its revocation statements failed");
+        self.lock(&left).await?;
+        if is_closed && left.is_empty() { Ok(()) } else { self.close_all_sessions().await }
+    }
+
+    /// Runs the statements for a user that an earlier attempt or an administrator has dropped.
+    ///
+    /// They may expect the user, so they may fail. But in MySQL an earlier attempt can have stopped after the
+    /// drop. The statements that follow it must still succeed, because they may drop further accounts.
+    async fn clean_up(&mut self, statements: &[String]) -> Result<(), Error> {
+        let statements = sql::render(statements, &self.values, self.dialect).unwrap_or_default();
+        let per_transaction = if self.dialect == Dialect::Mysql { 1 } else { usize::MAX };
+        let mut is_past_the_drop = false;
+        for transaction in statements.chunks(per_transaction) {
+            match self.session.execute(transaction).await {
+                Ok(()) => is_past_the_drop |= transaction[0].expose().to_uppercase().starts_with("DROP USER"),
+                Err(error) if error.is_about_missing_object() => is_past_the_drop = true,
+                Err(error) if is_past_the_drop || error.kind == ErrorKind::Unknown => return Err(error),
+                Err(error) => {
+                    tracing::warn!(user = self.account.name, %error, "a database user is gone, but its revocation statements failed");
+                    break;
+                }
             }
-            Err(error) if is_locked => {
-                return Err(error.context(format!("{name:?} has lost its login, but cannot be dropped")));
-            }
-            Err(error) => return Err(error),
         }
-        if is_locked && left.is_empty() { Ok(()) } else { self.close_all_sessions().await }
+        Ok(())
     }
 
     /// Removes the login of each account, even if that fails for one of them.

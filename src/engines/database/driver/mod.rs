@@ -87,7 +87,7 @@ impl Error {
 
     /// Whether the database has refused a statement because an object in it does not exist.
     pub fn is_about_missing_object(&self) -> bool {
-        self.has_code(&["42704", "1396", "1269", "1141"])
+        self.has_code(&["42704", "1396", "1269", "1141", "1147"])
     }
 
     fn has_code(&self, codes: &[&str]) -> bool {
@@ -104,7 +104,7 @@ pub struct Login {
     /// What identifies it besides its name: the host in MySQL, and the object id in PostgreSQL.
     id: String,
     /// Whether it is known to refuse logins.
-    pub is_locked: bool,
+    is_locked: bool,
 }
 
 /// An open connection to a database.

@@ -249,7 +249,7 @@ impl Session for Postgres {
             match self.has_rows(&query).await {
                 Err(error) if error.has_code(&[INSUFFICIENT_PRIVILEGE]) => {
                     let closed = self.close_sessions_as(&escape_identifier(name)).await;
-                    closed.map_err(|error| error.context("grant pg_signal_backend to the vault's user"))
+                    closed.map_err(|_| error.context("grant pg_signal_backend to the vault's user"))
                 }
                 result => result,
             }
