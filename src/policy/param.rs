@@ -76,12 +76,15 @@ pub fn allows(values: &BTreeSet<ParamValue>, sent: &Value) -> bool {
 /// Whether a rule with these `denied_parameters` values denies `sent` or one of its items.
 /// An empty set denies all values.
 pub fn denies(values: &BTreeSet<ParamValue>, sent: &Value) -> bool {
-    // An engine reads `null` like an empty text: as false, 0 or nothing.
-    let text = if sent.is_null() { Some("") } else { sent.as_str() };
+    // An engine reads all empty forms alike: as false, 0 or nothing.
+    let is_empty = sent.is_null()
+        || sent.as_object().is_some_and(serde_json::Map::is_empty)
+        || items(sent).next().is_none();
+    let text = if is_empty { Some("") } else { sent.as_str() };
     let whole = || text.map(|text| Cow::Borrowed(text.trim()));
     let denied = |own: &ParamValue| match own {
         ParamValue::Text(own) => items(sent).flatten().chain(whole()).any(|item| is_same(own, &item)),
-        ParamValue::List(_) => own.is(sent),
+        ParamValue::List(list) => own.is(sent) || (is_empty && list.is_empty()),
     };
     values.is_empty() || values.iter().any(denied)
 }
@@ -161,6 +164,11 @@ mod tests {
             assert!(!denies(&values(&["admin"]), &sent), "{sent}");
         }
         assert!(denies(&values(&[]), &json!({})));
+        for denied in [values(&[""]), BTreeSet::from([ParamValue::List(Vec::new())])] {
+            for sent in [json!(null), json!(""), json!(","), json!([]), json!({})] {
+                assert!(denies(&denied, &sent), "{sent}");
+            }
+        }
     }
 
     #[test]

@@ -29,6 +29,10 @@ ACCEPTED = [
     # These settings have no effect, so each value is accepted.
     "approle/role/r local_secret_ids *: write",
     "cert/config ocsp_cache_size *: write",
+    # A duration that is null keeps its value, as in all other fields of Vault. And Vault shows an empty map as null.
+    "cert/certs/r lease null: *ttl",
+    "ldap/config *_timeout null: *_timeout",
+    "*/role/r *claim* null: *claim*",
     # Vault does not enforce this restriction.
     "token/roles/r token_no_default_policy filled: login",
 ]

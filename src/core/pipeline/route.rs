@@ -19,7 +19,10 @@ pub use crate::framework::{Access, route::route};
 use crate::{
     core::Core,
     framework::{self, route::Handler},
-    logical::{HandlerResult, Operation, Request, fields::RequestFields},
+    logical::{
+        HandlerResult, Operation, Request,
+        fields::{self, RequestFields},
+    },
     state::Transaction,
     token::Unsealed,
 };
@@ -165,14 +168,18 @@ fn txn_fn<F: RequestFields>(
     handler: impl Fn(&Call<'_>, F, &mut Transaction) -> HandlerResult + Sync + 'static,
 ) -> TxnFn {
     Box::leak(Box::new(move |call: &Call<'_>, txn: &mut Transaction| {
-        handler(call, call.request.fields()?, txn)
+        // In most of `sys/`, `null` is a missing field. It must not remove a protection such as the allow list.
+        let path = call.request.path.as_str();
+        let keeps_on_null = path.starts_with("sys/") && !path.ends_with("/tune");
+        let fields = if keeps_on_null { fields::parse(&call.request.data) } else { call.request.fields() };
+        handler(call, fields?, txn)
     }))
 }
 
 fn node_fn<F: RequestFields>(handler: impl for<'a> NodeHandler<'a, F>) -> NodeFn {
     let run: Box<dyn for<'a> Fn(NodeCall<'a>) -> HandlerFuture<'a> + Sync> =
         // Vault decodes these bodies into Go structures, for which `null` is a missing field.
-        Box::new(move |call| match crate::logical::fields::parse::<F>(&call.request.data) {
+        Box::new(move |call| match fields::parse::<F>(&call.request.data) {
             Ok(fields) => handler.start(call, fields),
             Err(error) => Box::pin(std::future::ready(Err(error))),
         });

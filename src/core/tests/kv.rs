@@ -375,4 +375,6 @@ async fn empty_forms_of_values_mean_what_they_mean_in_vault() {
     node.write("forms/config", r#"{"max_versions":null,"delete_version_after":null}"#).await.unwrap();
     let config = node.data("forms/config").await;
     assert!(config["max_versions"] == 0 && config["delete_version_after"] == "1h0m0s", "{config}");
+    let refused = node.write("sys/config/allow-list", r#"{"client_authorized_addrs":null}"#).await;
+    assert!(refused.unwrap_err().to_string().contains("missing"));
 }

@@ -130,7 +130,12 @@ impl Api {
 
     /// Writes `body` to an API path.
     pub async fn write(&self, path: &str, body: &Value) -> Result<(), RequestError> {
-        self.post(path, body).await.map(drop)
+        // A read shows `null` for a setting that was never written, but a write of `null` stores an empty value.
+        let mut body = body.clone();
+        if let Some(settings) = body.as_object_mut().filter(|_| path.starts_with("auth/")) {
+            settings.retain(|_, value| !value.is_null());
+        }
+        self.post(path, &body).await.map(drop)
     }
 
     /// Sends `body` to an API path, and returns the fields of the response.

@@ -13,7 +13,7 @@ use crate::{
         ApiError, HandlerResult,
         Operation::{Read, Update},
         ResponseBody,
-        fields::{NoFields, Nullable},
+        fields::NoFields,
         json,
         time::rfc3339,
     },
@@ -35,8 +35,7 @@ pub(in crate::core) fn routes() -> Vec<Route> {
 #[derive(Deserialize, JsonSchema)]
 struct SwitchFields {
     /// Whether the vault may change databases, directories and HSMs, and save scheduled snapshots.
-    #[serde(default)]
-    enabled: Nullable<bool>,
+    enabled: Option<bool>,
 }
 
 fn read(_: &Call<'_>, _: NoFields, txn: &mut Transaction) -> HandlerResult {
@@ -48,7 +47,7 @@ fn read(_: &Call<'_>, _: NoFields, txn: &mut Transaction) -> HandlerResult {
 }
 
 fn write(_: &Call<'_>, fields: SwitchFields, txn: &mut Transaction) -> HandlerResult {
-    let Nullable::Value(enabled) = fields.enabled else {
+    let Some(enabled) = fields.enabled else {
         return Err(ApiError::invalid("missing enabled; set it to true or false"));
     };
     if enabled != external_changes::are_enabled(txn)? {
