@@ -2,7 +2,7 @@
 //!
 //! `request.request_uri` is left out, because it would show the values of a query in plain text.
 
-use std::fmt::Write as _;
+use std::{borrow::Cow, fmt::Write as _};
 
 use hmac::{Hmac, KeyInit, Mac};
 use keystead_raft::wall_ms;
@@ -49,6 +49,11 @@ impl Salt {
         let mut out = String::with_capacity(76);
         self.push_hash(&mut out, text);
         out
+    }
+
+    /// Returns a text that is not secret, such as the name of a field, unless a private key was pasted into it.
+    fn hash_if_key<'t>(&self, text: &'t str) -> Cow<'t, str> {
+        if has_private_key(text) { self.hash(text).into() } else { text.into() }
     }
 
     fn push_hash(&self, out: &mut String, text: &str) {
@@ -157,11 +162,11 @@ impl JsonText {
         }
     }
 
-    fn metadata<'a>(&mut self, fields: impl Iterator<Item = (&'a String, &'a String)>) {
+    fn metadata<'a>(&mut self, salt: &Salt, fields: impl Iterator<Item = (&'a String, &'a String)>) {
         self.object("metadata", |out| {
             for (name, value) in fields {
-                out.escaped_name(name);
-                out.string(value);
+                out.escaped_name(&salt.hash_if_key(name));
+                out.string(&salt.hash_if_key(value));
             }
         });
     }
@@ -276,14 +281,9 @@ impl EntryFormatter<'_> {
 
     fn fields(&self, out: &mut JsonText, map: &Map<String, Value>, is_plain: IsPlain<'_>) {
         for (name, value) in map {
-            self.field_name(out, name);
+            out.escaped_name(&self.salt.hash_if_key(name));
             self.value(out, value, is_plain(name));
         }
-    }
-
-    /// Writes the name of a field. Names are not secret, but a key can be pasted in the place of one.
-    fn field_name(&self, out: &mut JsonText, name: &str) {
-        if has_private_key(name) { out.escaped_name(&self.salt.hash(name)) } else { out.escaped_name(name) }
     }
 
     /// Returns which fields are not hashed, because of `log_raw` or this `setting` of the mount.
@@ -339,7 +339,7 @@ impl EntryFormatter<'_> {
             out.field("entity_id", &record.entity_id);
         }
         if !record.meta.is_empty() {
-            out.metadata(record.meta.iter());
+            out.metadata(self.salt, record.meta.iter());
         }
         if identity_policies.is_empty() {
             out.strings("policies", &record.policies);
@@ -557,7 +557,7 @@ impl EntryFormatter<'_> {
         if let Some(data) = &logical.data {
             out.object("data", |out| {
                 for (name, value) in data {
-                    self.field_name(out, name);
+                    out.escaped_name(&self.salt.hash_if_key(name));
                     match value {
                         Value::Array(list) if self.elides(name) => out.display(list.len()),
                         Value::Object(list) if self.elides(name) => out.display(list.len()),
@@ -604,7 +604,7 @@ impl EntryFormatter<'_> {
             out.strings("identity_policies", &auth.identity_policies);
         }
         if let Some(metadata) = &auth.metadata {
-            out.metadata(metadata.iter());
+            out.metadata(self.salt, metadata.iter());
         }
         if auth.num_uses > 0 {
             out.number("num_uses", auth.num_uses);

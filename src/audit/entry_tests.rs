@@ -165,6 +165,7 @@ async fn no_setting_reveals_a_private_key() {
             (read, "transit/backup/k", json!({}), "/response/data/backup", true),
             (write, "totp/keys/k", totp.clone(), "/response/data/url", true),
             (write, "kv/a", json!({ "pem": [pem], pem: 1 }), "/request/data/pem/0", true),
+            (write, "auth/token/create", json!({ "meta": { "a": pem } }), "/response/auth/metadata/a", true),
             (read, "kv/a", json!({}), "/response/data/pem/0", true),
         ] {
             let entry = audited.entries(sent(ROOT, operation, path, &body)).await.remove(1);

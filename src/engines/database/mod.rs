@@ -39,7 +39,7 @@ const HOLDINGS: Holdings = Holdings {
                   set or rotate them again.",
     }),
     effects: Effects::OnLeases("Database users that were created since then have no lease; drop them."),
-    secret_fields: &["password", "private_key", "tls_certificate_key"],
+    secret_fields: &["connection_url", "password", "private_key", "tls_certificate_key"],
 };
 
 static DESCRIPTION: LazyLock<Description> = LazyLock::new(|| {

@@ -53,7 +53,7 @@ const HOLDINGS: Holdings = Holdings {
                   of CAs are lost, too.",
     }),
     effects: Effects::OnKeys,
-    secret_fields: &["private_key", "key"],
+    secret_fields: &["pem_bundle", "private_key", "key"],
 };
 
 static DESCRIPTION: LazyLock<Description> = LazyLock::new(|| Description {
