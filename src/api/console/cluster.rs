@@ -141,6 +141,10 @@ impl ClusterPage<'_> {
         warnings.extend(self.status.warnings.iter().filter(is_new).cloned());
         warnings
     }
+
+    fn are_snapshots_paused(&self) -> bool {
+        self.status.warnings.iter().any(|warning| warning == crate::state::external_changes::WARNING)
+    }
 }
 
 impl Details {

@@ -77,9 +77,17 @@ pub(super) fn parse_head(
     request.no_forward = headers.contains_key("x-vault-no-request-forwarding");
     let mut context = RequestContext::default();
     if is_upload(&request) {
-        let is_on = |name: &str| fields.get(name).and_then(Value::as_str).and_then(parse_bool) == Some(true);
-        (context.revoke_tokens, context.names_deletions) = (is_on("revoke_tokens"), is_on("name_deletions"));
-        context.practice = is_on("practice");
+        // A value that is not understood must not count as "no": these parameters ask for a protection.
+        let is_on = |name: &str| {
+            let Some(value) = fields.get(name) else { return Ok(false) };
+            let flag = value.as_str().filter(|text| !text.is_empty()).and_then(parse_bool);
+            flag.ok_or_else(|| {
+                ApiError::invalid(format!("nothing was restored: {name} must be true or false"))
+            })
+        };
+        context.revoke_tokens = is_on("revoke_tokens")?;
+        context.names_deletions = is_on("name_deletions")?;
+        context.practice = is_on("practice")?;
         let root = text(headers, SNAPSHOT_ROOT_HEADER);
         context.snapshot_root = root.map(|root| SecretString::new(root.to_owned()));
     }

@@ -41,6 +41,10 @@ async fn restore_of_the_same_vault_never_enables_external_changes() {
     let node = cluster.at(0);
     let on = save(&cluster, "on.snap").await;
     assert!(!restore(&cluster, &on).await && is_enabled(node).await);
+    for (query, reason) in [("practice=true", "this vault is in use"), ("practice=yes", "true or false")] {
+        let refused = node.call("POST", &format!("sys/storage/raft/snapshot?{query}"), None).await.unwrap();
+        assert!(refused.errors().contains(reason), "{}", refused.text());
+    }
     switch(node, false).await;
     let off = save(&cluster, "off.snap").await;
     assert!(restore(&cluster, &on).await && !is_enabled(node).await);

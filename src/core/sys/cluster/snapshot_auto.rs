@@ -440,7 +440,8 @@ fn delete_schedule(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> Handl
 fn read_status(call: &Call<'_>, _: NoFields, txn: &mut Transaction) -> HandlerResult {
     let name = schedule_name(call, STATUS_PATH)?;
     let schedule = load(txn, name)?.ok_or(ApiError::NotFound)?;
-    Ok(ResponseBody::data(status(txn, name)?.to_json(&schedule)))
+    let paused = (!external_changes::are_enabled(txn)?).then(|| external_changes::WARNING.to_owned());
+    Ok(ResponseBody::data(status(txn, name)?.to_json(&schedule)).with_warnings(Vec::from_iter(paused)))
 }
 
 /// The name of the schedule that a request is about.

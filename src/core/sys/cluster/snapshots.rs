@@ -69,6 +69,12 @@ impl Core {
             context.audit.wait_written().await?;
             authorized?;
             if context.practice {
+                if !request.path.as_str().ends_with("-force") && !self.are_external_changes_disabled() {
+                    return Err(ApiError::invalid(
+                        "nothing was restored: this vault is in use, and -practice would replace its data. Send the \
+                         snapshot to an empty node, or add -force if this is a spare vault",
+                    ));
+                }
                 // An older leader would ignore the parameter.
                 external_changes::check_feature_level(self.open()?.1.feature_level())?;
             }

@@ -260,7 +260,11 @@ fn next_steps(node_id: &str, cluster_id: &str, epoch: u64, external_ca: bool, mo
          revocations of certificates or key versions.\n"
     );
     if mode == RecoveryMode::Copy {
-        return format!("{first}2. Use other addresses and no retry_join.\n\n{}", external_changes::WARNING);
+        return format!(
+            "{first}\nBefore you start it: give it other addresses and no retry_join, and keep it away from the audit\n\
+             files of the original. Start it with this release or a newer one, because an older one would ignore the following.\n\n{}",
+            external_changes::WARNING
+        );
     }
     first
         + "2. Delete the data of every other node before it starts again (operator raft rebuild). Start it and enter\n   \

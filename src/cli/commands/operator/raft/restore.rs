@@ -35,8 +35,8 @@ flags! {
             "Decrypt the snapshot with the unseal keys of its time. Enter them at the prompt, after FILE, \
              or with - on stdin.",
         practice: bool =>
-            "Restore a copy of a vault that is still in use. The copy changes no database, directory or HSM, \
-             and saves no scheduled snapshots.",
+            "Restore into an empty node while the original is still in use. The copy changes no database, \
+             directory or HSM, and saves no scheduled snapshots.",
         no_backup: bool => "Do not save a snapshot of the current data first.",
         yes: bool => YES,
     }
@@ -108,7 +108,7 @@ pub fn run(invocation: &mut Invocation<'_, '_>, flags: &RestoreFlags) -> Outcome
             "The node restores the snapshot after you enter its unseal keys with `{program} operator unseal`. Then enter them on the other nodes."
         ));
     }
-    if awaits_keys || !replaces_state {
+    if is_deferred || !replaces_state {
         invocation.ui.error_plain(&format!(
             "Scheduled deletions in the snapshot wait for their whole period again. `{program} read sys/pending-deletions` lists them."
         ));
