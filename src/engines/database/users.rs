@@ -83,7 +83,7 @@ pub fn create(request: &EngineRequest<'_>, _: NoFields, view: &mut MountView) ->
             let job = Job::Create { password: &password, expires_ms, rollback: &role.rollback_statements.0 };
             let found =
                 pool.run(job, &user.account, &role.creation_statements.0).await.map_err(call_error)?;
-            user.sighting = Added(Sighting::of(found));
+            user.sighting = Added(Sighting::after(&role.creation_statements.0, found));
             Ok(Created {
                 data: json::object([
                     ("username", user.account.name.clone().into()),

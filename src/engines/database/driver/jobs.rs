@@ -51,6 +51,15 @@ impl Sighting {
     pub fn of(mut logins: Vec<Login>) -> Self {
         // A role without a login can be the group of the user that has the password.
         logins.retain(|login| !login.is_locked);
+        Self::of_all(logins)
+    }
+
+    /// Describes the look-up after these creation statements. Their only role is the user, even without a login.
+    pub fn after(statements: &[String], logins: Vec<Login>) -> Self {
+        if sql::creates_one_role(statements) { Self::of_all(logins) } else { Self::of(logins) }
+    }
+
+    fn of_all(logins: Vec<Login>) -> Self {
         if logins.is_empty() {
             Self::NotFound
         } else {

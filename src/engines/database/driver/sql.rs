@@ -86,6 +86,13 @@ pub fn hosts(texts: &[String]) -> Vec<String> {
     std::collections::BTreeSet::from_iter(hosts.chain(usual)).into_iter().map(str::to_owned).collect()
 }
 
+/// Returns whether the statements are one `CREATE` and its grants, so that they create no second role.
+pub fn creates_one_role(texts: &[String]) -> bool {
+    let text = decode(texts).join(";").to_uppercase();
+    let mut verbs = text.split(';').filter_map(|statement| statement.split_whitespace().next());
+    verbs.next() == Some("CREATE") && verbs.all(|verb| verb == "GRANT")
+}
+
 /// As in Vault, each text can be a JSON list of texts, and can be in Base64.
 fn decode(texts: &[String]) -> Vec<String> {
     let decode_one = |text: &String| -> Vec<String> {
