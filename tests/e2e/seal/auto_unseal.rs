@@ -319,8 +319,9 @@ async fn a_vault_migrates_to_auto_unseal_and_back() {
         };
         let mut answer = enter().await;
         // The first unsealed node migrates the vault. This can replace the root key during the
-        // unseal of the next node.
-        if answer.text().contains("the root key was replaced during the unseal") {
+        // unseal of the next node, or between two of its shares. The count then starts again.
+        let has_started_again = answer.status == 200 && answer.json()["progress"] != 0;
+        if has_started_again || answer.text().contains("the root key was replaced during the unseal") {
             answer = enter().await;
         }
         assert_eq!(answer.status, 200, "{}", answer.text());
